@@ -49,6 +49,7 @@ class Gossiping(Part):
         self._modules = modules
         parameters.memory.on_own_changed.add(self._send_to_members)
         self.copy_ids = CopyIds(self.send_to_all)
+        self.disk_states: Callable[[], bytes] = bytes  # returns the table of node/disk_states.py
         self._roll = SilenceTracker()
         self._scripts = ScriptReplication(context, self.send)
         self._newly_connected: set[NodeId] = set()  # members that got no gossip since their handshake
@@ -106,19 +107,21 @@ class Gossiping(Part):
         return shard_of(peer) == self._context.shard.id
 
     def _periodic_side_messages(self, peer: NodeId) -> dict[Tag, bytes]:
-        ids = {Tag.COPY_IDS: self.copy_ids.for_gossip()} if self.copy_ids.known else {}
+        optional = {Tag.COPY_IDS: self.copy_ids.for_gossip()} if self.copy_ids.known else {}
         if not self._is_member(peer):
             return {
                 Tag.SETTINGS: self._settings.update(),
                 Tag.MODULES: self._modules.for_gossip(),
-                **ids,
+                **optional,
             }
+        if disk_states := self.disk_states():
+            optional[Tag.DISK_STATES] = disk_states
         return {
             Tag.SETTINGS: self._settings.update(),
             Tag.MEMORY: self._parameters.memory.for_gossip(),
             Tag.MODULES: self._modules.for_gossip(),
             Tag.SCRIPTS: self._scripts.update_for(peer),
-            **ids,
+            **optional,
         }
 
     def _send(

@@ -15,7 +15,7 @@ from azimuth.cluster.front.protocol.resp import COMMAND_BYTES_MAX
 from azimuth.cluster.raft import RaftConfig
 from azimuth.cluster.raft.bootstrap import ShardHistory
 from azimuth.cluster.raft.config import LeaseTiming
-from azimuth.cluster.raft.messages import Entry, HardState
+from azimuth.cluster.raft.messages import Entry, HardState, LogPosition
 from azimuth.cluster.raft.storage import SnapshotMark
 from azimuth.cluster.rdb.exact_copy import KeyDecoder
 from azimuth.cluster.shard.messages import PeerMessage
@@ -150,6 +150,10 @@ class SnapshotShell(Protocol):
         """Record that recovery from disk loss is complete, so that the next start need not repeat it."""
         ...
 
+    def mark_log_incomplete(self, is_incomplete: bool) -> None:
+        """Record whether the log may lack its end. Unlike the other methods, this waits for the disk."""
+        ...
+
 
 class HistoryStore(Protocol):
     """Persistent storage, separate from the Raft log, in which a node records that its shard has
@@ -195,6 +199,8 @@ class SnapshotSetup:
     check_copy: Callable[[Snapshot], DumpCheck] | None = None  # None: a sender's own check is trusted
     missing_log_bytes: MissingLogBytes | None = None  # None: the log is assumed to need no new segment
     key_decoder: KeyDecoder | None = None  # None: the snapshots are RDB files
+    is_log_incomplete: bool = False  # see cluster/raft/incomplete_log.py
+    cut_end: LogPosition | None = None  # the last entry that an incomplete log may lack, if that is known
 
 
 @dataclass(frozen=True, slots=True)
@@ -229,3 +235,4 @@ class Handshake:
     version: int = VERSION
     node_token: bytes = field(default=b"", repr=False)
     timing: LeaseTiming = RaftConfig().lease_timing
+    disk_states: bytes = b""  # see disk_states.py

@@ -14,7 +14,7 @@ Rules:
 """
 
 from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final, NamedTuple
 
 import msgpack
@@ -25,6 +25,7 @@ from azimuth.cluster.node.host import SnapshotSetup
 from azimuth.cluster.node.part import Part
 from azimuth.cluster.raft.messages import Entry, EntryKind
 from azimuth.cluster.shard.settings import (
+    STORAGE_FORMAT,
     Changes,
     LocalSettings,
     SettingsRecord,
@@ -253,6 +254,12 @@ class ClusterSettings(Part):
     def merge(self, changes: SettingsRecord) -> None:
         """Apply those of `changes` that are newer than this node's."""
         self._use(self._local.merged(changes))
+
+    def mark_storage_format(self) -> None:
+        """Record in the settings file that the data directory has this release's storage format, so that an
+        older release refuses it."""
+        if self._local.storage_format != STORAGE_FORMAT:
+            self._use(replace(self._local, storage_format=STORAGE_FORMAT))
 
     def _use(self, local: LocalSettings) -> None:
         if local == self._local:

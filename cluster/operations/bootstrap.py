@@ -61,23 +61,16 @@ def has_log_entries(shard: ShardSpec, answers: Answers) -> bool:
 def why_not_recovering(shard: ShardSpec, answers: Answers) -> FormationProblem | None:
     """Return why nodes of a serving `shard` cannot finish their recovery from a lost disk, or None.
 
-    Such a node needs an answer from every other voter that has kept its log (cluster/raft/recovery.py). So it
-    waits for ever if another voter has lost its disk too, or never returns. Replacing those voters ends the
-    wait, and the healthy majority can do that.
+    Such a node needs an answer from every other voter (cluster/raft/recovery.py). So it waits for ever for
+    one that never returns. Replacing that voter ends the wait, and the healthy majority can do that.
     """
     voters = voters_of(shard)
     lost = [node for node in voters if node in answers and answers[node].recovering]
     silent = [node for node in voters if node not in answers]
     has_leader = any(answers[node].is_leader for node in voters if node in answers)
-    if not lost or not has_leader or 2 * (len(lost) + len(silent)) >= len(voters):
+    if not (lost and silent and has_leader) or 2 * (len(lost) + len(silent)) >= len(voters):
         return None
-    if len(lost) > 1:
-        commands = " and ".join(f"`azimuth node replace {node}`" for node in lost[1:])
-        text = f"{', '.join(lost)} lost their disks and wait for each other: run {commands}"
-    elif silent:
-        text = f"{lost[0]} lost its disk and waits for {', '.join(silent)}: start or replace that first"
-    else:
-        return None
+    text = f"{lost[0]} lost its disk and waits for {', '.join(silent)}: start or replace that first"
     return FormationProblem(f"{text}; then {lost[0]} recovers by itself", is_loss=False)
 
 

@@ -52,7 +52,7 @@ class Elections:
         node = self._node
         node.restart_clock()
         node.leader = None
-        if node.is_learner or node.recovering:
+        if not node.may_lead():
             return
         if node.durable_term != node.term:
             # The current term is not durable yet. A member with a stalled disk cannot win, and each further
@@ -122,7 +122,7 @@ class Elections:
     def on_request_pre_vote(self, from_node: NodeId, message: RequestVote) -> None:
         node = self._node
         could_lead = node.log.is_up_to_date(message.last_index, message.last_term)
-        may_vote = node.may_vote_for(from_node)
+        may_vote = node.may_vote_for(from_node, message)
         granted = message.term > node.term and may_vote and not node.is_leader_sticky() and could_lead
         if node.config.reluctant and not could_lead and not node.is_leader_sticky():
             # The candidate needs this member's entries, and only a leader can send them. So drop the extra
@@ -156,7 +156,7 @@ class Elections:
             self._become_follower(RoleEvent.HIGHER_TERM, message.term, None)
         granted = (
             message.term == node.term
-            and node.may_vote_for(from_node)
+            and node.may_vote_for(from_node, message)
             and node.vote in (None, from_node)
             and node.log.is_up_to_date(message.last_index, message.last_term)
         )
@@ -188,7 +188,7 @@ class Elections:
 
     def on_timeout_now(self, from_node: NodeId, message: TimeoutNow) -> None:
         node = self._node
-        cannot = node.is_learner or node.recovering
+        cannot = not node.may_lead()
         if message.term < node.term or cannot or node.role is Role.LEADER:
             node.events.debug("timeout_now_ignored", term=node.term, from_node=from_node)
             return

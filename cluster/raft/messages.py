@@ -52,6 +52,14 @@ class Entry:
     payload: bytes
 
 
+class LogPosition(NamedTuple):
+    """The term and index of an entry. A log that ends at a greater position is more up to date (Raft thesis
+    3.6.1)."""
+
+    term: Term = _NO_TERM
+    index: Index = _NO_INDEX  # type: ignore[assignment]  # it hides `tuple.index`
+
+
 @dataclass(frozen=True, slots=True)
 class HardState:
     """The term and vote, which must be durable before any message that depends on them is sent (Raft thesis
@@ -155,11 +163,12 @@ class RecoveryResponse:
     bootstrapping.
 
     * `leads_to`: the sender's last log index if it is the leader and the requester is a member, else None.
-    * `recovering`: the sender has lost its disk too, so its `term` may be too low.
+    * `recovering`: the sender has lost its disk too, or the end of its log, so its `term` may be too low.
     * `voters`, `outgoing`: the sender's current membership.
     * `since`, `decided`: the log index of that membership, and whether it is committed.
     * `phase`: the sender's bootstrap phase.
     * `seeded`: whether the sender starts from a restored snapshot.
+    * `last_entry`: the end of the sender's log, unless it has lost its disk (incomplete_log.py).
     """
 
     term: Term
@@ -172,6 +181,7 @@ class RecoveryResponse:
     decided: bool = False
     phase: BootstrapPhase = BootstrapPhase.NONE
     seeded: bool = False
+    last_entry: LogPosition = LogPosition()  # noqa: RUF009 - it is immutable
 
 
 Message = (

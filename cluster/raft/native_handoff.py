@@ -80,6 +80,7 @@ def hand_off(
     is_quiescent = (
         node.reclaim is None
         and not (node._persists or node.messages or node.after_persist or node.recovering)
+        and node.incomplete_log is None
         and log.stable_index == log.last_index
         and log.last_term == node.term == node.durable_term
         and HardState(node.term, node.vote) == node.handed_hard_state

@@ -16,7 +16,8 @@ Main rules:
   heartbeat carries it: immediately after an idle period, otherwise on the next tick.
 * **Disk loss.** A member that lost its disk is `recovering`: it does not vote until it cannot contradict its
   earlier votes and acknowledgements (recovery.py). A new member starts the same way, until its group has
-  formed (bootstrap.py).
+  formed (bootstrap.py). A member that may have lost only the end of its log restricts its votes
+  (incomplete_log.py).
 * **Membership** comes from the log (membership.py). A leader that is being removed transfers leadership
   instead of finishing the change (`must_hand_over`), so the leader is always a voter.
 
@@ -34,6 +35,7 @@ from azimuth.cluster.raft.bootstrap import Bootstrap, ShardHistory
 from azimuth.cluster.raft.config import LeaseTiming, RaftConfig
 from azimuth.cluster.raft.election_clock import GRACE_US_MAX
 from azimuth.cluster.raft.elections import Elections
+from azimuth.cluster.raft.incomplete_log import IncompleteLog
 from azimuth.cluster.raft.leader.leadership import Leadership
 from azimuth.cluster.raft.leader.progress import ProgressState
 from azimuth.cluster.raft.membership import MembershipLog, decode_membership
@@ -44,6 +46,7 @@ from azimuth.cluster.raft.messages import (
     Entry,
     EntryKind,
     HardState,
+    LogPosition,
     Membership,
     Message,
     RecoveryRequest,
@@ -104,6 +107,8 @@ class RaftNode(RaftState):
         )
         self.native_lease_until_us: Callable[[], int] | None = None  # the lease expiry during a handoff
         self.leader_commit_index = Index(0)  # highest received from any leader since this process started
+        self.earlier_commit_index = Index(0)  # known from before this process started; never overwritten
+        self._rng = rng
         self._elections = Elections(self, self._become_leader, self._become_follower)
         self._leadership: Leadership | None = None  # set while this member is the leader
         self._persists = PersistQueue()
@@ -155,6 +160,12 @@ class RaftNode(RaftState):
         acknowledged to this leader earlier."""
         progress = {} if self._leadership is None else self._leadership.progress
         return [peer for peer, each in progress.items() if each.has_lost_entries]
+
+    @property
+    def is_log_complete(self) -> bool:
+        """Whether this member has recovered from every loss of its log's end or its disk, and that is
+        durable."""
+        return self.has_recovered and self.incomplete_log is None and self._recovery_hard_state is None
 
     @property
     def first_index(self) -> Index:
@@ -256,7 +267,11 @@ class RaftNode(RaftState):
         """
         if self._leadership is not None:
             return self._leadership.quiesce_us()
-        if self.role is Role.FOLLOWER and self.leader is not None and self.recovery is None:
+        if (
+            self.role is Role.FOLLOWER
+            and self.leader is not None
+            and not (self.recovery or self.incomplete_log)
+        ):
             # The leader's next heartbeat arrives sooner
             beat_us = self.config.heartbeat_ms * 1000 + self.clock.tick_us
             return max(0, min(beat_us, self.clock.timeout_us - self.clock.elapsed_us))
@@ -278,6 +293,8 @@ class RaftNode(RaftState):
             return
         if self.recovery is not None:
             self._advance_recovery(self.recovery)
+        if self.incomplete_log is not None:
+            self._advance_incomplete_log(self.incomplete_log)
         if self.bootstrap is not None:
             self.bootstrap.tick()
             if not self.bootstrap.may_campaign:
@@ -322,9 +339,9 @@ class RaftNode(RaftState):
             case RecoveryResponse():
                 if self.bootstrap is not None:
                     self.bootstrap.on_answer(from_node, message)
-                if self.recovery is not None:
-                    self.recovery.on_response(from_node, message)
-                    self._maybe_accept_messages(self.recovery)
+                if (recovery := self.recovery or self.incomplete_log) is not None:
+                    recovery.on_response(from_node, message)
+                    self._maybe_accept_messages(recovery)
             case _:
                 assert_never(message)
 
@@ -377,8 +394,23 @@ class RaftNode(RaftState):
         `membership` must be committed at log index `index`, as reported by a peer, and must not be a joint
         membership. Does nothing unless this member is recovering.
         """
-        if self.recovery is not None:
-            self.recovery.learn(membership, index)
+        if (recovery := self.recovery or self.incomplete_log) is not None:
+            recovery.learn(membership, index)
+
+    def on_log_incomplete(self, cut_end: LogPosition | None) -> None:
+        """Restrict this member's votes, because its log may lack its end (incomplete_log.py).
+
+        `cut_end` is the last entry that may be missing, or None if that is unknown. Does nothing during
+        recovery from a lost disk, which is stricter.
+        """
+        if self.recovering:
+            return
+        self.reclaim_log()
+        if self.role is not Role.FOLLOWER:
+            self._raise_term(self.term)
+        incarnation = self._rng.getrandbits(61) + 1
+        self.incomplete_log = IncompleteLog(self.node_id, incarnation, self.memberships, cut_end)
+        self._accepts_messages = self.incomplete_log.term_known() is not None
 
     def set_peer_timing(self, peer: NodeId, timing: LeaseTiming, now_us: int) -> None:
         """Record the timing of the process that now runs `peer`. Call this before passing its messages to
@@ -594,6 +626,8 @@ class RaftNode(RaftState):
         self.leader = self.node_id
         self._elections.end()
         self.clock.has_known_leader = True
+        if self.incomplete_log is not None:
+            self._stop_recovering(vote=self.node_id)
         self._leadership = Leadership(self)
         self.events.info("became_leader", term=self.term, last_index=self.log.last_index)
 
@@ -639,14 +673,15 @@ class RaftNode(RaftState):
         log = self.log
         if message.term == self.term and self.leader not in (None, leader):
             raise Contradiction("two leaders in one term")
-        if message.prev_index > log.commit_index:
+        commit_index = max(log.commit_index, self.earlier_commit_index)
+        if message.prev_index > commit_index:
             return
         claimed = [
             (message.prev_index, message.prev_term),
             *((one.index, one.term) for one in message.entries),
         ]
         for index, term in claimed:
-            if log.first_index - 1 <= index <= log.commit_index and log.term(index) != term:
+            if log.first_index - 1 <= index <= commit_index and log.term(index) != term:
                 raise Contradiction("a leader contradicts a committed entry")
 
     def _reject_append(self, leader: NodeId, message: AppendEntries) -> None:
@@ -696,7 +731,22 @@ class RaftNode(RaftState):
         if recovery.suffices(self.term, self.leader, held):
             self._stop_recovering(vote=self.leader)  # the lost disk may have held a vote in this term
             self.events.info("recollected", term=self.term, index=held)
-        elif self.clock.ticked_us >= self._next_recovery_request_ticked_us:
+            return
+        if self.leader is not None and held and recovery.maybe_ask_again():
+            self._next_recovery_request_ticked_us = 0
+        self._request_recovery(recovery)
+
+    def _advance_incomplete_log(self, incomplete: IncompleteLog) -> None:
+        """End the restriction of this member's votes if its log is complete again. Otherwise keep asking the
+        other voters."""
+        durable = LogPosition(self.log.term(self.log.stable_index), self.log.stable_index)
+        if self.leader is not None and incomplete.has_ended(self.term, durable):
+            self._stop_recovering(vote=self.vote or self.leader)
+        else:
+            self._request_recovery(incomplete)
+
+    def _request_recovery(self, recovery: DiskLossRecovery) -> None:
+        if self.clock.ticked_us >= self._next_recovery_request_ticked_us:
             self._next_recovery_request_ticked_us = self.clock.ticked_us + self.clock.stickiness_us
             request = RecoveryRequest(self.term, recovery.incarnation)
             self.messages.extend((peer, request) for peer in recovery.others())
@@ -707,7 +757,7 @@ class RaftNode(RaftState):
         The lost disk may have held a vote in this term, and the recorded vote prevents a second one.
         `has_recovered` becomes true once the vote is durable.
         """
-        self.recovery = None
+        self.recovery = self.incomplete_log = None
         self.vote = vote
         self._recovery_hard_state = HardState(self.term, vote)
         self.handed_hard_state = HardState(self.handed_hard_state.term, None)  # write it even if unchanged
@@ -732,7 +782,7 @@ class RaftNode(RaftState):
         if (
             self._accepts_messages
             or term is None
-            or (self.bootstrap is not None and self.bootstrap.may_be_new)
+            or (self.recovering and self.bootstrap is not None and self.bootstrap.may_be_new)
         ):
             return
         self._accepts_messages = True
@@ -752,13 +802,14 @@ class RaftNode(RaftState):
             self.term,
             message.incarnation,
             leads_to,
-            self.recovering,
+            self.recovering or (self.incomplete_log is not None and not self.may_lead()),
             self.membership.voters,
             self.membership.outgoing,
             since,
             since <= self.log.commit_index,
             BootstrapPhase.NONE if self.bootstrap is None else self.bootstrap.phase,
             self.bootstrap is not None and self.bootstrap.seeded,
+            LogPosition() if self.recovering else self.last_entry,
         )
         self.messages.append((from_node, answer))
 

@@ -39,11 +39,14 @@ vote or acknowledgement of this member has ever counted, because a shard demotes
 **In a group of two** every majority includes the other voter, so that voter has every committed entry. It
 gets this member's vote; otherwise there would never be a leader to recover from.
 
-Responses from members that are themselves recovering do not count. If several voters lose their disks
-together, none of them finishes recovery, because their votes and acknowledgements are unknown. With five
-voters all four others must respond; a majority is not enough for rule 1. Compare Chandra et al., "Paxos made
-live" (2007), 5.1, for a disk that comes back empty, and the recovery protocol of Viewstamped Replication
-(Liskov and Cowling 2012, 4.3), whose members have no durable state.
+**If several voters are recovering**, their terms are unknown, and do not count for `term_known`. But their
+responses satisfy rule 1: a campaign that got a forgotten vote has ended with the candidate's process, and if
+it was won, one of the intact voters knows its term. That holds only for terms that are reported afterwards,
+so the member asks again with a new incarnation (`maybe_ask_again`). With five voters all four others must
+respond, and three of them must be intact.
+
+Compare Chandra et al., "Paxos made live" (2007), 5.1, for a disk that comes back empty, and the recovery
+protocol of Viewstamped Replication (Liskov and Cowling 2012, 4.3), whose members have no durable state.
 """
 
 from azimuth.cluster.raft.messages import Membership, RecoveryResponse
@@ -64,15 +67,32 @@ class DiskLossRecovery:
         self._membership = membership
         self._since = Index(0)
         self._answers: dict[NodeId, RecoveryResponse] = {}
+        self._recovering: set[NodeId] = set()  # the voters that have responded while they were recovering
+        self._recovering_earlier: set[NodeId] = set()  # those that did so to an earlier incarnation
         self._joins = node_id not in membership.voters | membership.outgoing
         self._never_voted = False
 
     def on_response(self, from_node: NodeId, answer: RecoveryResponse) -> None:
         """Record a voter's latest response to this member's recovery request. Ignore responses meant for an
-        earlier run of this process, and responses from members that have also lost their disks."""
-        if answer.incarnation == self.incarnation and not answer.recovering:
+        earlier run of this process, and the contents of those from members that are recovering too."""
+        if answer.incarnation != self.incarnation:
+            return
+        if answer.recovering:
+            self._recovering.add(from_node)
+        else:
             self._answers[from_node] = answer
             self._never_voted |= self._joins and any(map(self._proves_learner, self._answers.values()))
+
+    def maybe_ask_again(self) -> bool:
+        """Discard all responses and take a new incarnation if only recovering voters are missing, and return
+        whether that was done."""
+        missing = self.missing()
+        if not missing or not self._recovering.issuperset(missing):
+            return False
+        self._recovering_earlier |= self._recovering
+        self.incarnation += 1
+        self._answers.clear()
+        return True
 
     def may_vote_for(self, candidate: NodeId) -> bool:
         """Return whether this member may vote for `candidate` although it is still recovering from disk loss.
@@ -97,7 +117,8 @@ class DiskLossRecovery:
 
     def missing(self) -> list[NodeId]:
         """Return the voters that have not responded, sorted."""
-        return [node for node in self.others() if node not in self._answers]
+        answered = self._answers.keys() | self._recovering_earlier
+        return [node for node in self.others() if node not in answered]
 
     def term_known(self) -> Term | None:
         """Return the highest term that the other voters have reported, or None until enough of them have
@@ -124,7 +145,7 @@ class DiskLossRecovery:
         """
         if leader is not None and self._never_voted:
             return True
-        if leader is None or self.missing():
+        if leader is None or self.missing() or (self._recovering_earlier and self.term_known() is None):
             return False
         said = self._answers.get(leader)
         if said is None or said.leads_to is None or said.term != term or held < said.leads_to:

@@ -7,11 +7,10 @@ import random
 
 from azimuth.cluster.raft.config import LeaseTiming, RaftConfig
 from azimuth.cluster.raft.election_clock import ElectionClock
+from azimuth.cluster.raft.incomplete_log import IncompleteLog
 from azimuth.cluster.raft.log import RaftLog
 from azimuth.cluster.raft.membership import MembershipLog, decode_membership
-from azimuth.cluster.raft.messages import (
-    Message,
-)
+from azimuth.cluster.raft.messages import LogPosition, Message, RequestVote
 from azimuth.cluster.raft.quorum import Quorum
 from azimuth.cluster.raft.recovery import DiskLossRecovery
 from azimuth.cluster.raft.roles import TRANSITIONS, Role, RoleEvent
@@ -62,6 +61,7 @@ class RaftState:
         self.messages: list[tuple[NodeId, Message]] = []
         self.after_persist: list[tuple[NodeId, Message]] = []
         self.recovery: DiskLossRecovery | None = None  # while recovering
+        self.incomplete_log: IncompleteLog | None = None  # while the log may lack its end
         self.has_recovered = True  # recovery has ended, and that is durable
 
     @property
@@ -93,8 +93,23 @@ class RaftState:
         timings = [own, *(self.peer_timings.get(peer, own) for peer in self.peers)]
         return LeaseTiming(min(it.lease_ms for it in timings), min(it.heartbeat_ms for it in timings))
 
-    def may_vote_for(self, candidate: NodeId) -> bool:
+    @property
+    def last_entry(self) -> LogPosition:
+        return LogPosition(self.log.last_term, self.log.last_index)
+
+    def may_vote_for(self, candidate: NodeId, request: RequestVote) -> bool:
+        """Return whether this member can grant `request` without contradicting what its disk has lost."""
+        if self.incomplete_log is not None:
+            last_entry = LogPosition(request.last_term, request.last_index)
+            return self.incomplete_log.allows_vote(request.term, last_entry)
         return self.recovery is None or self.recovery.may_vote_for(candidate)
+
+    def may_lead(self) -> bool:
+        """Return whether this member may campaign in the next term."""
+        if self.is_learner or self.recovering:
+            return False
+        incomplete = self.incomplete_log
+        return incomplete is None or incomplete.allows_vote(Term(self.term + 1), self.last_entry)
 
     def is_leader_sticky(self) -> bool:
         """Return whether this member refuses votes now because it believes that a leader is alive (leader

@@ -75,15 +75,6 @@ def snapshot_problems(node: Node) -> list[str]:
     return []
 
 
-def follower_problems(node: Node) -> list[str]:
-    """Return a status message for each follower that has lost log entries. This happens when a follower runs
-    on an outdated copy of its disk, and the leader cannot repair it."""
-    return [
-        f"{peer} runs on an outdated copy of its disk: restart it without its wal/ and snapshots/"
-        for peer in node.raft.peers_with_lost_entries
-    ]
-
-
 def gray_failure_problems(health: HealthMonitor) -> list[str]:
     """Return a status message for each slow component of this node, a failing listener and a skewed
     clock."""

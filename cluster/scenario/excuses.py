@@ -21,6 +21,7 @@ _CLUSTER_SUBSCRIBERS: Final = "reference/messages.md#subscribers-of-a-node-in-cl
 _RELAYED: Final = "reference/messages.md#several-shards"
 _PHASES: Final = "internals/simulator.md#phases-of-a-run"
 _STARTUP: Final = "internals/architecture.md#node-startup"
+_WAL: Final = "internals/architecture.md#the-write-ahead-log"
 _IN_DOUBT: Final = "use/errors.md#a-write-in-doubt"
 
 
@@ -55,6 +56,7 @@ class Excuse(Enum):
         "reference/recovery.md#what-survives-which-failure",
         "A shard may stop if a second zone fails before the first has caught up.",
     )
+    INCOMPLETE_LOG = _WAL, "A member that has cut off its log's end may need an answer from every voter."
     ENGINE_BACKOFF = _PHASES, "A shard whose engines all wait for their restart gets the time for that."
     SNAPSHOT_TRANSFER = _PHASES, "A shard gets the time for a snapshot transfer if one of its nodes needs it."
     LOG_BACKLOG = _PHASES, "A shard gets the time in which a follower of its quorum receives missing entries."
@@ -76,9 +78,9 @@ class Excuse(Enum):
     )
 
     # Durability and elections (invariants/safety.py).
-    DAMAGED_LAST_BATCH = (
-        "internals/architecture.md#the-write-ahead-log",
-        "Damage that no intact batch follows looks like a torn write, so the simulator makes it detectable.",
+    VANISHED_BATCH = (
+        _WAL,
+        "Synced batches that vanish without a trace are like an old disk, so the simulator leaves a trace.",
     )
     LOST_DISK = _STARTUP, "A member that has lost its entries does not vote until it has them again."
     SECOND_VOTE = _STARTUP, "A recovering member has forgotten its votes, and records one for the leader."

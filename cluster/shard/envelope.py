@@ -17,6 +17,7 @@ class Tag(StrEnum):
     CONFIRMATIONS = "confirmations"  # access/authority.py
     COPY_IDS = "copy-ids"  # archive/copy_ids.py
     DISK = "disk"  # node/disk_guard.py
+    DISK_STATES = "disk-states"  # node/disk_states.py
     FIRST_SLOTS = "first-slots"  # node/first_slots.py
     HEALTH = "health"  # node/health/monitor.py
     KEY_USES = "key-uses"  # node/key_uses.py

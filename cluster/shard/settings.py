@@ -30,6 +30,7 @@ import msgpack
 from azimuth.cluster.errors import NewerFormat
 
 FORMAT_VERSION: Final = 1
+STORAGE_FORMAT: Final = 6  # the newest that this release reads (docs/operate/upgrade.md)
 NO_VERSION: Final = -1  # of a setting that was never changed
 HISTORY_MAX: Final = 32  # values that a node remembers for each setting in its files
 _CRC_BYTES: Final = 4
@@ -135,6 +136,8 @@ class LocalSettings:
     record: SettingsRecord = field(default_factory=SettingsRecord)
     # The digests of each setting's values, the present one last. b"" means that the file lacked the setting.
     history: Mapping[str, tuple[bytes, ...]] = field(default_factory=dict)
+    # The storage format of the node's data directory, from format 6 on. An older release refuses this field.
+    storage_format: int = 0
 
     def merged(self, other: SettingsRecord) -> LocalSettings:
         record = self.record.merged(other)
@@ -160,10 +163,11 @@ class LocalSettings:
             if digest != record.file_digest(name) and not (at_startup and is_from_command and digest in held):
                 version = max(record.version(name) + 1, 0 if at_startup else at_ms)
                 edits[name] = Change(version, values.get(name), at_ms, True, digest)
-        return LocalSettings(record.merged(SettingsRecord(edits)), history)
+        return replace(self, record=record.merged(SettingsRecord(edits)), history=history)
 
     def encode(self, cluster_id: str) -> bytes:
-        body: bytes = msgpack.packb([cluster_id, self.record.encode(), sorted(self.history.items())])
+        fields = [cluster_id, self.record.encode(), sorted(self.history.items())]
+        body: bytes = msgpack.packb([*fields, self.storage_format] if self.storage_format else fields)
         return _checksum(body) + body
 
 
@@ -171,7 +175,9 @@ def check_local_format(data: bytes) -> None:
     """Raise NewerFormat if a node's settings file has a valid checksum, but cannot be decoded."""
     if len(data) > _CRC_BYTES and data[:_CRC_BYTES] == _checksum(data[_CRC_BYTES:]):
         try:
-            _, record, _ = msgpack.unpackb(data[_CRC_BYTES:])
+            _, record, _, *marks = msgpack.unpackb(data[_CRC_BYTES:])
+            if marks not in ([], [STORAGE_FORMAT]):
+                raise ValueError(f"storage format {marks[0]}")
             decode_record(record)
         except _MALFORMED as error:
             raise NewerFormat(f"the settings have an unknown format ({error})") from None
@@ -183,8 +189,8 @@ def decode_local(data: bytes, cluster_id: str) -> LocalSettings:
     if data[:_CRC_BYTES] != _checksum(body):
         raise ValueError("its checksum is wrong")
     try:
-        owner, record, history = msgpack.unpackb(body)
-        local = LocalSettings(decode_record(record), {name: tuple(held) for name, held in history})
+        owner, record, history, *marks = msgpack.unpackb(body)
+        local = LocalSettings(decode_record(record), {name: tuple(held) for name, held in history}, *marks)
     except _MALFORMED as error:
         raise ValueError(f"it is malformed: {error}") from None
     if owner != cluster_id:

@@ -19,6 +19,7 @@ from functools import partial
 from itertools import compress, product
 from typing import Final
 
+from azimuth.cluster.node.data_directory.files import INCOMPLETE_PATH
 from azimuth.cluster.node.messages import confirmations
 from azimuth.cluster.scenario.checkers import check_digests, check_history
 from azimuth.cluster.scenario.checkers.zone_session import check_zone_session
@@ -318,6 +319,8 @@ class Simulation(OperatedCluster):
         reboot_due = self.world.now + reboot_deadline_us(self.config)
         self.go(timeout_us)  # long enough for a deposed leader to notice
         served = self.go(serve_deadline_us(self.config) - timeout_us, self._every_shard_serves)
+        if not served and self._maybe_heal_awaited_voters(healed):
+            served = self.go(serve_deadline_us(self.config), self._every_shard_serves)
         if not served and self._unserved_shards() <= backing_off:
             Excuse.ENGINE_BACKOFF.count(marks)
             served = self.go(max(0, reboot_due - self.world.now), self._every_shard_serves)
@@ -348,6 +351,36 @@ class Simulation(OperatedCluster):
             )
         if self.router is not None:
             self._check_router_serves(began, healed)
+
+    def _maybe_heal_awaited_voters(self, healed: list[Machine]) -> bool:
+        """Heal the voters for which a `healed` member of a shard without a primary waits because its log is
+        incomplete, add them to `healed`, and return whether there were any."""
+        added = [machine for machine in self._awaited_voters(healed) if machine not in healed]
+        if Excuse.INCOMPLETE_LOG.use_if(bool(added), self.trace.marks):
+            self._stopped_shards |= {machine.shard for machine in added if machine.gone}
+            healed += added
+            self._heal(healed)
+        return bool(added)
+
+    def _awaited_voters(self, machines: Sequence[Machine]) -> list[Machine]:
+        """Return the voters for which the incomplete logs of `machines` wait, in shards without a primary."""
+        awaited = set[NodeId]()
+        for machine in machines:
+            incomplete = machine.node.raft.incomplete_log if isinstance(machine.node, AzimuthNode) else None
+            if incomplete is not None and not self._serves(machine.shard):
+                awaited.update(incomplete.unanswered())
+        return [machine for machine in self.machines_in_order if machine.id in awaited]
+
+    def _start_awaited_voters_on_empty_disks(self) -> None:
+        """Start each lost voter on an empty disk if its shard waits for it, as `azimuth status` advises."""
+        machines = self.machines_in_order
+        if any(it.gone for it in machines) and any(it.data.exists(INCOMPLETE_PATH) for it in machines):
+            self.go(serve_deadline_us(self.config), lambda: all(map(self._serves, self.shards)))
+            for machine in self._awaited_voters(machines):
+                if Excuse.INCOMPLETE_LOG.use_if(machine.gone, self.trace.marks):
+                    machine.wipe()
+                    machine.gone = False
+                    machine.boot()
 
     def _choose_quorums(self) -> list[Machine]:
         """Return the machines of a random majority of zones without damage. If there is none, each shard gets
@@ -487,6 +520,7 @@ class Simulation(OperatedCluster):
         self._heal(self.machines_in_order)
         for driver in self.drivers:
             driver.stop()
+        self._start_awaited_voters_on_empty_disks()
 
     def _finish_operations(self) -> None:
         if self._random_operators is not None and (failure := self._random_operators.finish()):

@@ -80,6 +80,7 @@ ENTRY_KINDS = {KIND_ENTRY + kind: kind for kind in EntryKind}
 
 _PAGE = 4096
 BLOCK_BYTES = 64 << 10
+INCOMPLETE_NAME = "incomplete"  # a marker beside the segments: the log may lack records that were synced
 
 
 class File(Protocol):
@@ -189,6 +190,23 @@ def decode_record(seed: int, data: bytes, at: int, position: int) -> Record | No
     return Record(
         position, position + RECORD_HEADER_BYTES + size + padding, kind, batch, index, term, payload
     )
+
+
+class RecordHeader(NamedTuple):
+    kind: int
+    entry_index: int
+    term: int
+    payload_end: int
+
+
+def peek_header(data: bytes, position: int) -> RecordHeader | None:
+    """Return what the record at `position` of the segment `data` states, without verifying its checksum.
+    Returns None if no header was written there."""
+    if position + RECORD_HEADER_BYTES > len(data) or not data.startswith(MARK, position):
+        return None
+    size, kind, own_position, _, index, term = _BODY.unpack_from(data, position + _PREFIX.size)
+    header = RecordHeader(kind, index, term, position + RECORD_HEADER_BYTES + size)
+    return header if own_position == position else None
 
 
 def decode_records(seed: int, data: bytes, position: int, *, has_room: bool = False) -> Iterator[Record]:

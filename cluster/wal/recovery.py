@@ -3,10 +3,12 @@
 **Fault model.** A *batch* is the data written between two syncs. At most one batch is unsynced, and it lies
 in one segment. After a power cut, any subset of its pages may have survived. Suppose that the last segment
 has a bad record at position p. If a later valid record belongs to a batch that began after p, then p had been
-synced: that is corruption, and raises `WalCorrupt`. Otherwise p belongs to the torn last batch, which is
-truncated: overwritten with zeros and synced before anything else is written. `WalCorrupt` is also raised for
-a bad record in an earlier segment, a missing or short segment, a segment that does not end where its
-successor says, and a gap in the indexes. Nothing is repaired by guessing.
+synced: that is corruption, and raises `WalCorrupt`. So is a record that was written completely
+(torn_write.py). Otherwise p may belong to a torn last batch, which is truncated: overwritten with zeros and
+synced before anything else is written. Damage can look the same, so the log is first marked as incomplete
+(raft/incomplete_log.py). `WalCorrupt` is also raised for a bad record in an earlier segment, a missing or
+short segment, a segment that does not end where its successor says, and a gap in the indexes. Nothing is
+repaired by guessing.
 
 **After a failed fsync** the kernel may mark a page as clean that never reached the disk, and a restarted
 process would read that page from the cache. So before the log is used, the last batch is rewritten (even a
@@ -15,8 +17,8 @@ batch can be lost in the same way, so that the batch reappears after the end of 
 that is not a file hole is zeroed again. Logs of the first release may still have such a batch after a sync
 marker; only a batch that starts right after the marker is accepted.
 
-**Limits.** Corruption in a last batch without a sync marker looks like a torn write; writing a marker when
-idle keeps that window short. A single log cannot detect a device that loses whole synced batches at its end.
+**Limits.** A single log cannot detect a device that loses whole synced batches at its end. That is the same
+as an old copy of the disk (node/disk_states.py).
 """
 
 from collections.abc import Callable, Sequence
@@ -24,7 +26,7 @@ from contextlib import closing, suppress
 from dataclasses import dataclass
 
 from azimuth.cluster.errors import ConfigError, WalCorrupt
-from azimuth.cluster.raft.messages import Entry, EntryKind, HardState
+from azimuth.cluster.raft.messages import Entry, EntryKind, HardState, LogPosition
 from azimuth.cluster.raft.storage import SnapshotMark
 from azimuth.cluster.types import Index, Term
 from azimuth.cluster.wal.cache import RecentEntries
@@ -56,6 +58,7 @@ from azimuth.cluster.wal.format import (
     used_bytes,
 )
 from azimuth.cluster.wal.index import LogPositions
+from azimuth.cluster.wal.torn_write import find_cut_end, may_be_torn
 
 EntryCheck = Callable[[Entry], None]  # raises NewerFormat if a newer release has written the payload
 
@@ -65,7 +68,7 @@ class Recovered:
     """The log state that was read from the WAL at startup.
 
     The valid records end at the file offset `end`. `cut_bytes` is the size of the torn write to discard after
-    them, or 0 if there is none.
+    them, or 0 if there is none. `cut_end` is the last entry of that write, if it is known.
     """
 
     hard_state: HardState
@@ -78,6 +81,7 @@ class Recovered:
     ends_with_sync_marker: bool
     spare: int | None
     cut_bytes: int
+    cut_end: LogPosition | None
     previous_end: int  # where the previous segment ended
     has_state: bool  # `segment` has the hard state and snapshot mark, so earlier ones can be deleted
     has_voted: bool  # a hard state in the remaining segments holds a vote
@@ -166,19 +170,24 @@ class Recovery:
         number, seed, position = codec.number, codec.seed, self._begin
         used = used_bytes(data)
         batch, ends_with_sync_marker, cut_bytes, replayed = 0, True, 0, 0
+        cut_end = None
         kinds_seen: set[int] = set()  # the record kinds in this segment
         while position < used:
             record = decode_record(seed, data, position, position)
             if record is None and len(data) < size:  # its payload may end in zeros that were not read
                 data += bytes(size - len(data))
                 continue
+            is_bad = record is None
             if record is not None and ends_with_sync_marker and record.batch != position:
                 # A new batch must start after a sync marker. This record was left by a truncation whose sync
                 # failed.
                 record = None
             if record is None:
                 self._check_torn_write(number, seed, data, position, used, is_last=is_last)
-                cut_bytes = used - position
+                if is_bad and not may_be_torn(data, position, used):
+                    raise corrupt(number, position, "a bad record that was written completely")
+                last = LogPosition(self._hard_state.term, self._positions.last_index)
+                cut_bytes, cut_end = used - position, find_cut_end(data, position, used, last)
                 break
             if record.batch not in (batch, position):
                 raise corrupt(number, position, "the record belongs to no batch")
@@ -203,6 +212,7 @@ class Recovery:
             ends_with_sync_marker=ends_with_sync_marker,
             spare=None,
             cut_bytes=cut_bytes,
+            cut_end=cut_end,
             previous_end=previous_end,
             has_state=KIND_HARD_STATE in kinds_seen
             and (self._snapshot is None or KIND_SNAPSHOT in kinds_seen),

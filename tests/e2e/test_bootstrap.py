@@ -298,7 +298,7 @@ def test_logs_of_two_first_starts_are_never_mixed(supervisor: Supervisor) -> Non
     assert supervisor.call(NODES[2], "GET", "key") == "original"
 
 
-def test_status_names_a_follower_that_runs_on_an_old_copy_of_its_disk(supervisor: Supervisor) -> None:
+def test_follower_on_an_old_copy_of_its_disk_recovers_by_itself(supervisor: Supervisor) -> None:
     supervisor.start(*NODES)
     supervisor.form()
     running = RunningCluster(supervisor.launcher)
@@ -315,4 +315,7 @@ def test_status_names_a_follower_that_runs_on_an_old_copy_of_its_disk(supervisor
     shutil.rmtree(data / "wal")
     copy.rename(data / "wal")
     supervisor.start(follower)
-    supervisor.wait_for(f"{follower} runs on an outdated copy of its disk")
+    events = supervisor.root / f"{follower}.log"
+    wait_until(lambda: "log_complete" in events.read_text(), "the follower has recovered")
+    assert "old_disk" in events.read_text()
+    supervisor.wait_for("ok:")

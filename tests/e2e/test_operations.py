@@ -230,20 +230,17 @@ def test_status_in_any_directory_names_the_command_that_finishes_a_drain_or_reba
 def test_drain_does_not_count_recovering_nodes_as_voters(
     cluster: AzimuthCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Two of five nodes have lost their disks and wait for each other."""
+    """One of five nodes has lost its disk, and waits for another that is down."""
     azimuth_json(cluster, "replica", "add", "0001")
     launcher = Launcher(cluster.directory)
-    lost = launcher.kill(launcher.nodes_of_az("az-a"))
-    for node in lost:
-        shutil.rmtree(launcher.node_directory(node))
-    launcher.start(lost)
-    wait_until(
-        lambda: run_azimuth(cluster, "status", "--json").stdout.count("may not vote yet") == 2, "both serve"
-    )
+    lost, down = launcher.kill(launcher.nodes_of_az("az-a"))
+    shutil.rmtree(launcher.node_directory(lost))
+    launcher.start([lost])
+    wait_until(lambda: "may not vote yet" in run_azimuth(cluster, "status", "--json").stdout, "it serves")
     monkeypatch.setattr(drain, "STAND_S", 0.0)
     with pytest.raises(LaunchError, match="needs 0001-001, "):
-        drain.drain(launcher, "az-b", lambda text: None)
-    azimuth_json(cluster, "node", "replace", lost[0])
+        drain.drain(launcher, "az-c", lambda text: None)
+    launcher.start([down])
     wait_until(lambda: '"ok"' in run_azimuth(cluster, "status", "--json").stdout, "all may vote")
 
 

@@ -150,7 +150,7 @@ def test_replacement_is_approved_only_if_a_majority_can_commit_it(hosts) -> None
     assert "0001-002, 0001-003 cannot vote" in hosts.refusal(dry_run)
 
 
-def test_status_names_the_way_out_when_two_of_five_disks_are_lost(hosts) -> None:
+def test_two_of_five_nodes_recover_from_lost_disks_by_themselves(hosts) -> None:
     hosts.install()
     hosts.ask("replica add 0001")
     with CheckedLoad.to(hosts.addresses()) as load:
@@ -160,10 +160,7 @@ def test_status_names_the_way_out_when_two_of_five_disks_are_lost(hosts) -> None
         for node in lost:
             shutil.rmtree(hosts.data(node))
         hosts.start(*lost)
-        way_out = "wait for each other: run `azimuth node replace 0001-005`"
-        wait_until(lambda: way_out in hosts.ask("status")["reason"], "status names the way out")
         load.wait_for_progress()
-        hosts.ask(f"node replace 0001-005 --host {hosts.launcher.node('0001-005').host}")
         hosts.ask("status --wait")
         load.verify()
 

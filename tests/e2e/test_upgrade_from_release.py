@@ -128,6 +128,32 @@ def test_cluster_with_moved_slots_a_removed_shard_and_an_interrupted_command_upg
             load.verify(client)
 
 
+def test_previous_release_refuses_the_data_of_an_upgraded_cluster_and_changes_nothing(tmp_path):
+    old = previous_release(tmp_path)
+    with TemporaryClusters() as temporary:
+        directory = temporary.directory / "c"
+        port = str(free_base_port(1, 2, DEFAULT_AZS))
+        subprocess.run([*old, "up", "--shards", "1", "--port", port, "--dir", directory], check=True)
+        azimuth(directory, "upgrade")
+        data = Launcher(directory).node_directory("0001-001")
+        wait_until((data / "snapshots" / "disk-states").exists, "the node writes storage format 6")
+        azimuth(directory, "down")
+
+        def read_files():
+            return {
+                path: path.read_bytes() for name in ("wal", "snapshots") for path in data.glob(f"{name}/*")
+            }
+
+        before = read_files()
+        options = ("--config", directory / "cluster.toml", "--node", "0001-001", "--data", data)
+        refused = subprocess.run(
+            [*old, "node", "run", *options], capture_output=True, text=True, timeout=DEADLINE_S
+        )
+        assert refused.returncode == 64 and "left unchanged" in refused.stderr, refused.stderr
+        assert read_files() == before
+        azimuth(directory, "up")
+
+
 @pytest.mark.parametrize(
     "layout", [("--plain",), ("--shards", "2", "--replicas", "1")], ids=["plain", "sharded"]
 )

@@ -13,6 +13,7 @@ PROMISES = {
         "e2e/test_lifecycle.py::test_without_a_majority_nothing_is_acknowledged",
         "e2e/test_snapshots.py::test_everything_killed_at_once_comes_back_from_snapshots",
         "e2e/test_bootstrap.py::test_shard_that_lost_all_disks_waits_for_the_operator",
+        "e2e/test_disk_damage.py::test_replica_with_a_zeroed_sector_in_its_last_batch_waits_for_the_primary",
         "live/faults/test_shim.py::test_power_cut_of_all_nodes_loses_no_acknowledged_write",
         "live/faults/test_shim.py::test_write_is_acknowledged_with_one_stalled_disk_but_not_with_two",
     ),

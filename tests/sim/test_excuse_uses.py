@@ -224,8 +224,14 @@ DIRECTED_RUNS = {
         gather_bytes=1,
         snapshot_bytes=1 << 20,
     ),
-    Excuse.DAMAGED_LAST_BATCH: directed(
-        *at("misdirect", 100), *at("lull", 120, lasts_ms=400), *at("power_cut_all", 300), snapshot_bytes=4_000
+    Excuse.VANISHED_BATCH: directed(
+        *at("misdirect", 100), *at("lull", 120, lasts_ms=400), *at("power_cut_all", 300)
+    ),
+    Excuse.INCOMPLETE_LOG: directed(
+        *at("tear", 900, lasts_ms=100),
+        *at("kill", 800, pick=0.2, lasts_ms=3_000),
+        sector_bytes=64,
+        snapshot_bytes=4_000,
     ),
     Excuse.SECOND_VOTE: directed(
         *at("forget_lost_vote", 100, lasts_ms=900),

@@ -89,6 +89,7 @@ def test_recovery_may_cut_off_a_damaged_batch_only_if_nothing_later_is_intact(
     is_last_batch_intact, monkeypatch
 ):
     monkeypatch.setattr(Recovery, "_check_torn_write", lambda *args, **options: None)
+    monkeypatch.setattr("azimuth.cluster.wal.recovery.may_be_torn", lambda *args: True)
     stage = Stage("list", snapshot_bytes=1 << 20)
 
     def script():
@@ -106,7 +107,6 @@ def test_recovery_may_cut_off_a_damaged_batch_only_if_nothing_later_is_intact(
 
     violations = stage.play(script)
     assert ["intact in a later batch" in text for text in violations] == [True] * is_last_batch_intact
-    assert stage.sim.trace.marks["damaged_last_batch"] == (not is_last_batch_intact)
 
 
 def test_router_soon_reaches_the_nodes_again_after_its_polls_are_lost_in_a_power_cut():

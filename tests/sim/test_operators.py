@@ -196,13 +196,15 @@ def test_shard_can_be_added_after_another_directory_has_cancelled_an_addition():
 
 
 def with_recovering_replicas():
-    """Return a cluster of five members, and the two that have lost their disks and wait for each other."""
+    """Return a cluster of five members, and two that have lost their disks and get no answer from each
+    other."""
     sim = booted(replicas=4, primaries_return_after_us=0)
     lost = [it for it in sim.machines_in_order if not it.node.leads][:2]
     for machine in lost:
         machine.is_stopped = True
         machine.end(Ending.POWER)
         machine.wipe()
+    sim.faults.cut(lost, lost)
     sim.start_stopped_members()
     sim.go(3 * SECOND)
     assert all(it.node.raft.recovering for it in lost)

@@ -15,6 +15,7 @@ from azimuth.cluster.types import Index, NodeId, Term
 from azimuth.cluster.wal.cache import RecentEntries
 from azimuth.cluster.wal.encryption import PIECE_BYTES, Altered, Cipher, FileKeys
 from azimuth.cluster.wal.format import (
+    INCOMPLETE_NAME,
     RECORD_HEADER_BYTES,
     decode_record,
     encode_record,
@@ -128,7 +129,7 @@ def test_one_damaged_byte_anywhere_is_harmless_or_refused(
     ends_with_sync_marker: bool, flip: int, step: int
 ) -> None:
     disk, allowed, (last_name, last_position) = small_log(ends_with_sync_marker=ends_with_sync_marker)
-    refused = cut = 0
+    refused = 0
     for name in disk.list():
         for position in range(0, len(disk.names[name].current), step):
             damaged = disk.copy()
@@ -145,10 +146,9 @@ def test_one_damaged_byte_anywhere_is_harmless_or_refused(
                     position,
                 )
                 assert state in allowed
-                cut += 1
+                assert INCOMPLETE_NAME in damaged.list()
             assert state_of(damaged.copy()) == state, "the second start sees what the first one saw"
     assert refused > 0
-    assert (cut > 0) != ends_with_sync_marker
 
 
 @pytest.mark.parametrize("ends_with_sync_marker", [False, True])
@@ -217,7 +217,7 @@ def test_a_value_that_looks_like_a_later_record_does_not_stop_a_torn_tail_from_b
     at = writer._position
     guess = b"".join(encode_record(segment_seed("guess", 1), at + 40, at + 40, 4, 0, 0, b""))
     writer.write([(None, [entry(2, 1, guess)])])
-    disk.names[segment_name(1)].current[at] ^= 1
+    disk.names[segment_name(1)].current[at : at + 8] = bytes(8)
     assert state_of(disk)[1] == (entry(1, 1),)
 
 

@@ -4,7 +4,7 @@ Each check returns what is wrong, or "". It raises NoEvidence while a fault hide
 """
 
 import time
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import Collection, Mapping
 from contextlib import closing
 from typing import Final
@@ -63,18 +63,6 @@ class ClusterState:
             for node in self.primary(shard).voters:
                 if (it := self._answers.get(node)) is None or not it.is_serving or it.recovering:
                     raise NoEvidence(f"{node} has not recovered")
-
-    def voters_to_replace(self) -> list[NodeId]:
-        """Return all but one of each shard's voters that have lost their disks in the same zone. The manual
-        says to replace them, because they wait for each other."""
-        lost = defaultdict[tuple[ShardId, str], list[NodeId]](list)
-        for shard in sorted(set(self.owners().values())):
-            for node in sorted(self.primary(shard).voters):
-                if node not in self._answers:
-                    raise NoEvidence(f"{node} does not answer")
-                if self._answers[node].recovering:
-                    lost[shard, self._cluster.known[node].az].append(node)
-        return [node for nodes in lost.values() for node in nodes[1:]]
 
     def call(self, shard: ShardId, *words: str) -> object:
         """Send a command to the primary of `shard`, and return its reply."""

@@ -2,8 +2,7 @@
 
 1. Its tasks and faults begin. A command that exits with code 0 must have reached its goal. A task stops at a
    command that fails or is killed.
-2. The cluster is healed, which includes replacing voters that wait for each other's recovery. Each stopped
-   task continues by repeating that command. It must finish now.
+2. The cluster is healed. Each stopped task continues by repeating that command. It must finish now.
 3. `azimuth status` must list no unfinished operation, and all preloaded keys, users and functions are
    compared. Then some keys are changed for the next step.
 
@@ -23,7 +22,6 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from dataclasses import replace
-from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -129,11 +127,8 @@ class Operator:
                         return
             del task[0]
 
-    def restore_health(self) -> None:
-        """Replace the voters that cannot recover by themselves, and wait until all voters serve. Raises
-        RuleBroken if they do not."""
-        for node in self.observe(ClusterState.voters_to_replace):
-            self._attempt(Command(("node", "replace", node), partial(ClusterState.check_replaced, node=node)))
+    def await_health(self) -> None:
+        """Wait until all voters serve. Raises RuleBroken if they do not."""
         self.observe(ClusterState.require_healthy)
 
     def _has_ended(self, command: Command) -> bool:
@@ -288,5 +283,5 @@ class _Step:
     def _heal(self) -> None:
         """Start all nodes, and wait until the voters of every shard with slots serve."""
         self._cluster.heal_everything()
-        self._wait((healthy := self._pool.submit(self._operator.restore_health)).done)
+        self._wait((healthy := self._pool.submit(self._operator.await_health)).done)
         healthy.result()

@@ -1,6 +1,7 @@
 """The names in a node's data directory, and the interface to the storage that holds it.
 
 DATA/wal/           the WAL
+DATA/wal/incomplete the WAL may lack its end (cluster/raft/incomplete_log.py)
 DATA/wal.bad/       the most recent corrupt WAL, set aside (set_aside_log.py)
 DATA/wal.new/       an encrypted copy of the WAL, while encryption is being turned on
 DATA/wal.plain/     the unencrypted WAL that this copy replaces
@@ -12,9 +13,10 @@ DATA/formed         the node's shard has had a leader (cluster/runtime/storage/s
 from collections.abc import Sequence
 from typing import Final, Protocol
 
-from azimuth.cluster.wal.format import Directory
+from azimuth.cluster.wal.format import INCOMPLETE_NAME, Directory
 
 WAL_NAME: Final = "wal"
+INCOMPLETE_PATH: Final = f"{WAL_NAME}/{INCOMPLETE_NAME}"
 BAD_NAME: Final = "wal.bad"
 NEW_WAL_NAME: Final = "wal.new"
 UNENCRYPTED_WAL_NAME: Final = "wal.plain"

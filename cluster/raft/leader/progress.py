@@ -142,6 +142,7 @@ class Progress:
         """
         self.incarnation, self.incarnation_round = incarnation, round_
         self.match_index = Index(0)
+        self.has_lost_entries = False
         self.become_probe(next_index, round_)
 
     def become_snapshot(self) -> None:

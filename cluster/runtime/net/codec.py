@@ -31,6 +31,7 @@ from azimuth.cluster.raft.messages import (
     BootstrapPhase,
     Entry,
     EntryKind,
+    LogPosition,
     RecoveryRequest,
     RecoveryResponse,
     RequestVote,
@@ -122,6 +123,7 @@ class Hello:
     version: int = VERSION  # see cluster/version.py
     lease_ms: int = 0  # see `LeaseTiming`
     heartbeat_ms: int = 0
+    disk_states: bytes = b""  # see node/disk_states.py
 
 
 @dataclass(frozen=True, slots=True)
@@ -175,6 +177,8 @@ def encode_message(message: PeerMessage) -> bytes:
                     decided=message.decided,
                     phase=message.phase,
                     seeded=message.seeded,
+                    last_entry_term=message.last_entry.term,
+                    last_entry_index=message.last_entry.index,
                 )
             )
         case SnapshotChunk():
@@ -337,6 +341,7 @@ def _message(message: pb.Message) -> PeerMessage:
                 answer.decided,
                 _PHASES.get(answer.phase, BootstrapPhase.NONE),
                 answer.seeded,
+                LogPosition(_term(answer.last_entry_term), _index(answer.last_entry_index)),
             )
         case "snapshot_chunk":
             chunk = message.snapshot_chunk
@@ -485,6 +490,7 @@ def _hello(hello: pb.Hello) -> Hello:
         hello.version or previous_release.version_of_handshake(hello.features),
         lease_ms=hello.lease_ms,
         heartbeat_ms=hello.heartbeat_ms,
+        disk_states=hello.disk_states,
     )
 
 

@@ -592,6 +592,7 @@ class PeerTransport:
             version=own.version,
             lease_ms=lease_ms,
             heartbeat_ms=heartbeat_ms,
+            disk_states=own.disk_states,
         )
         return encode_hello(hello)
 
@@ -627,7 +628,8 @@ class PeerTransport:
         peer = hello.from_node
         if self.handshake_owner is not None:
             timing = LeaseTiming(hello.lease_ms, hello.heartbeat_ms)
-            self.handshake_owner.on_handshake(peer, Handshake(hello.version, hello.node_token, timing))
+            handshake = Handshake(hello.version, hello.node_token, timing, hello.disk_states)
+            self.handshake_owner.on_handshake(peer, handshake)
         self.on_announced.notify(peer, hello.announce_host, hello.announce_port)
         link = Link(peer, hello.session, wire, self._on_frame_sent, self._queue_bytes_max)
         older = self._links.get(peer)

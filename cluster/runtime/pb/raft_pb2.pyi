@@ -93,7 +93,7 @@ class RecoveryRequest(_message.Message):
     def __init__(self, term: _Optional[int] = ..., incarnation: _Optional[int] = ..., has_recovered: _Optional[bool] = ...) -> None: ...
 
 class RecoveryResponse(_message.Message):
-    __slots__ = ("term", "incarnation", "leads", "last_index", "recovering", "voters", "outgoing", "since", "decided", "phase", "seeded")
+    __slots__ = ("term", "incarnation", "leads", "last_index", "recovering", "voters", "outgoing", "since", "decided", "phase", "seeded", "last_entry_term", "last_entry_index")
     TERM_FIELD_NUMBER: _ClassVar[int]
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
     LEADS_FIELD_NUMBER: _ClassVar[int]
@@ -105,6 +105,8 @@ class RecoveryResponse(_message.Message):
     DECIDED_FIELD_NUMBER: _ClassVar[int]
     PHASE_FIELD_NUMBER: _ClassVar[int]
     SEEDED_FIELD_NUMBER: _ClassVar[int]
+    LAST_ENTRY_TERM_FIELD_NUMBER: _ClassVar[int]
+    LAST_ENTRY_INDEX_FIELD_NUMBER: _ClassVar[int]
     term: int
     incarnation: int
     leads: bool
@@ -116,7 +118,9 @@ class RecoveryResponse(_message.Message):
     decided: bool
     phase: int
     seeded: bool
-    def __init__(self, term: _Optional[int] = ..., incarnation: _Optional[int] = ..., leads: _Optional[bool] = ..., last_index: _Optional[int] = ..., recovering: _Optional[bool] = ..., voters: _Optional[_Iterable[str]] = ..., outgoing: _Optional[_Iterable[str]] = ..., since: _Optional[int] = ..., decided: _Optional[bool] = ..., phase: _Optional[int] = ..., seeded: _Optional[bool] = ...) -> None: ...
+    last_entry_term: int
+    last_entry_index: int
+    def __init__(self, term: _Optional[int] = ..., incarnation: _Optional[int] = ..., leads: _Optional[bool] = ..., last_index: _Optional[int] = ..., recovering: _Optional[bool] = ..., voters: _Optional[_Iterable[str]] = ..., outgoing: _Optional[_Iterable[str]] = ..., since: _Optional[int] = ..., decided: _Optional[bool] = ..., phase: _Optional[int] = ..., seeded: _Optional[bool] = ..., last_entry_term: _Optional[int] = ..., last_entry_index: _Optional[int] = ...) -> None: ...
 
 class SnapshotOffer(_message.Message):
     __slots__ = ("term", "manifest")
@@ -405,7 +409,7 @@ class SlotUpdate(_message.Message):
     def __init__(self, ownership: _Optional[bytes] = ...) -> None: ...
 
 class Hello(_message.Message):
-    __slots__ = ("protocol_version", "cluster_id", "from_node", "to_node", "session", "founder_id", "announce_host", "announce_port", "node_token", "features", "lease_ms", "heartbeat_ms", "version")
+    __slots__ = ("protocol_version", "cluster_id", "from_node", "to_node", "session", "founder_id", "announce_host", "announce_port", "node_token", "features", "lease_ms", "heartbeat_ms", "version", "disk_states")
     PROTOCOL_VERSION_FIELD_NUMBER: _ClassVar[int]
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     FROM_NODE_FIELD_NUMBER: _ClassVar[int]
@@ -419,6 +423,7 @@ class Hello(_message.Message):
     LEASE_MS_FIELD_NUMBER: _ClassVar[int]
     HEARTBEAT_MS_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
+    DISK_STATES_FIELD_NUMBER: _ClassVar[int]
     protocol_version: int
     cluster_id: str
     from_node: str
@@ -432,7 +437,8 @@ class Hello(_message.Message):
     lease_ms: int
     heartbeat_ms: int
     version: int
-    def __init__(self, protocol_version: _Optional[int] = ..., cluster_id: _Optional[str] = ..., from_node: _Optional[str] = ..., to_node: _Optional[str] = ..., session: _Optional[int] = ..., founder_id: _Optional[int] = ..., announce_host: _Optional[str] = ..., announce_port: _Optional[int] = ..., node_token: _Optional[bytes] = ..., features: _Optional[_Iterable[str]] = ..., lease_ms: _Optional[int] = ..., heartbeat_ms: _Optional[int] = ..., version: _Optional[int] = ...) -> None: ...
+    disk_states: bytes
+    def __init__(self, protocol_version: _Optional[int] = ..., cluster_id: _Optional[str] = ..., from_node: _Optional[str] = ..., to_node: _Optional[str] = ..., session: _Optional[int] = ..., founder_id: _Optional[int] = ..., announce_host: _Optional[str] = ..., announce_port: _Optional[int] = ..., node_token: _Optional[bytes] = ..., features: _Optional[_Iterable[str]] = ..., lease_ms: _Optional[int] = ..., heartbeat_ms: _Optional[int] = ..., version: _Optional[int] = ..., disk_states: _Optional[bytes] = ...) -> None: ...
 
 class Frame(_message.Message):
     __slots__ = ("hello", "session", "sequence", "messages")

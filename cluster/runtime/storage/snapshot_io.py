@@ -11,7 +11,7 @@ from azimuth.cluster.engine.protocol import EngineEvents
 from azimuth.cluster.errors import SnapshotInvalid
 from azimuth.cluster.node import Node
 from azimuth.cluster.node.data_directory.files import SNAPSHOTS_NAME
-from azimuth.cluster.node.data_directory.startup import finish_recovery
+from azimuth.cluster.node.data_directory.startup import finish_recovery, mark_log_incomplete
 from azimuth.cluster.raft.storage import SnapshotMark
 from azimuth.cluster.runtime.process_setup import JsonLog
 from azimuth.cluster.runtime.storage.data_directory import SNAPSHOT_ENGINE_NAME, RealDataFiles
@@ -147,6 +147,9 @@ class ProcessSnapshots:
         finish_recovery(RealDataFiles(self._data))
         self._recovering = False
         self._log.info("recovered")
+
+    def mark_log_incomplete(self, is_incomplete: bool) -> None:
+        mark_log_incomplete(RealDataFiles(self._data), is_incomplete)
 
     # -- for the operator ------------------------------------------------------------------------------
 

@@ -8,6 +8,7 @@ used.
     NAME.tmp                 data that an engine is writing
     NAME.part, NAME.note     data being received from a peer, and how much of it is durable
     settings                 the node's copy of the cluster-wide settings (node/settings.py)
+    disk-states              what the disks of the shard's members have held (node/disk_states.py)
     *.bad                    quarantined: never used, only the newest is kept for inspection
 
 Data without a manifest, and a *.tmp or *.moving file that no job is using, is left over from failed or
@@ -44,6 +45,7 @@ VALIDATION_STEP_BYTES = 4 << 20
 BAD_SUFFIX, PART_SUFFIX, NOTE_SUFFIX, TEMPORARY_SUFFIX = ".bad", ".part", ".note", ".tmp"
 MOVING_SUFFIX = ".moving"  # an engine's file that is being moved from another file system
 SETTINGS_NAME = "settings"
+DISK_STATES_NAME = "disk-states"
 KEPT = 2  # the newest snapshot, and the previous one as a fallback in case the newest is damaged
 _SILENT = NullLog()
 
@@ -127,6 +129,7 @@ class Opened:
     start: Snapshot | None
     install: bool
     settings: LocalSettings = field(default_factory=LocalSettings)
+    disk_states: bytes = b""
 
 
 def open_store(
@@ -148,7 +151,7 @@ def open_store(
         else:
             quarantine(directory, snapshot.name)
             _report(events, snapshot.name, f"it is one of {snapshot.cluster_id}/{snapshot.shard}")
-    settings = load_settings(directory, cluster_id, events)
+    settings, disk_states = load_settings(directory, cluster_id, events), _load_disk_states(directory)
     while snapshots:
         start = snapshots[-1]
         if start.index < log.first_index - 1:
@@ -158,10 +161,10 @@ def open_store(
             snapshots.pop()
             continue
         held = start.index <= log.last_index and log.term(Index(start.index)) == start.term
-        return Opened(snapshots, start, install=not held, settings=settings)
+        return Opened(snapshots, start, install=not held, settings=settings, disk_states=disk_states)
     if log.first_index > 1:
         raise WalCorrupt(f"the log begins at {log.first_index}, and no snapshot covers what was before")
-    return Opened([], None, install=False, settings=settings)
+    return Opened([], None, install=False, settings=settings, disk_states=disk_states)
 
 
 def load_settings(directory: Directory, cluster_id: str, events: Log = _SILENT) -> LocalSettings:
@@ -183,6 +186,19 @@ def load_settings(directory: Directory, cluster_id: str, events: Log = _SILENT) 
 def save_settings(directory: Directory, data: bytes) -> None:
     """Replace the node's copy of the cluster-wide settings, atomically and durably."""
     _write_atomically(directory, SETTINGS_NAME, data)
+
+
+def _load_disk_states(directory: Directory) -> bytes:
+    """Return the node's table of the members' disks, or nothing if the file is missing or unreadable."""
+    if DISK_STATES_NAME in directory.list():
+        with suppress(OSError), closing(directory.open(DISK_STATES_NAME)) as file:
+            return file.read(0, file.size())
+    return b""
+
+
+def save_disk_states(directory: Directory, data: bytes) -> None:
+    """Replace the node's table of the members' disks, atomically and durably."""
+    _write_atomically(directory, DISK_STATES_NAME, data)
 
 
 class Checksums(NamedTuple):

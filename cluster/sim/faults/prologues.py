@@ -54,6 +54,16 @@ def add_unmounted_volumes(rng: random.Random, config: SimConfig) -> SimConfig:
     return _begin_with(config, [PlannedFault(at_us, "unmount_volumes", rng.random(), duration_us)])
 
 
+def add_disk_damage(rng: random.Random, config: SimConfig) -> SimConfig:
+    """Return `config` with a follower that loses acknowledged writes to damage or to an old copy of its disk,
+    or with the loss of all disks of a zone, if its nodes can recover from that."""
+    if not _allows_prologue(config) or not config.snapshot_bytes:
+        return config
+    kind = rng.choice(("damage_last_batch", "restore_old_disk", "wipe_zone"))
+    duration_us = 3 * config.raft.election_timeout_max_ms * 1000 + (WAIT_US if "old" in kind else 0)
+    return _begin_with(config, [PlannedFault(SETTLED_US, kind, rng.random(), duration_us, rng.random())])
+
+
 def add_paused_handshake(rng: random.Random, config: SimConfig) -> SimConfig:
     """Return `config` with a follower that is paused in a handshake, long after it last lacked a primary, if
     the clients connect to followers."""

@@ -14,6 +14,7 @@ from azimuth.cluster.sim.archive.run import draw_archive
 from azimuth.cluster.sim.cluster import SimCluster
 from azimuth.cluster.sim.faults import (
     disk_calls,
+    disk_damage,
     full_nodes,
     handshakes,
     late_answers,
@@ -505,6 +506,9 @@ FAULTS |= {
         _one,
         lambda sim, one, fault: start_without_volumes(sim, one[0].shard, fault.duration_us),
     ),
+    "damage_last_batch": (_victims, disk_damage.damage_last_batch),
+    "restore_old_disk": (_victims, disk_damage.restore_old_disk),
+    "wipe_zone": (_victims, disk_damage.wipe_zone),
     "crash_engines": (_all, triggered.crash_engines),
     "overtake": (_pair, triggered.overtake),
     "flip": (_one, lambda sim, machines, fault: sim.faults.flip(machines[0])),

@@ -140,8 +140,14 @@ class _Disk:
     directory: SimFile | None = None  # identifies the log; None until the node has opened it
     is_opened: bool = False  # a start with this log has become durable
     is_recovering: bool = False  # the node has lost an earlier log, and has not finished its recovery
+    lacks_end: bool = False  # a fault has taken the end of this log, and the node has not recovered
     # The disk's `damages`, `flips` and `snapshot_flips` from before this log
     earlier_faults: tuple[int, int, int] = (0, 0, 0)
+
+    @property
+    def has_forgotten(self) -> bool:
+        """Whether the node may have lost votes and acknowledgements, and has not recovered yet."""
+        return self.is_recovering or self.lacks_end
 
 
 @dataclass(slots=True)
@@ -221,9 +227,8 @@ class Safety(Watcher):
             now.term == expected.term and expected.vote not in (None, now.vote)
         )
         if process.machine.disk.damaged and (wal.last_index < kept or forgotten):
-            # Corruption in the last batch is indistinguishable from a torn tail. That is within the fault
-            # budget, so the fault is made detectable. But the WAL itself must detect a single flipped bit
-            # anywhere before the last batch, and any damage before an intact record of a later batch.
+            # Damage to the last batch can look like a torn write. But the WAL itself must detect a single
+            # flipped bit anywhere before the last batch, and any damage before an intact later batch.
             one_bit = process.machine.disk.has_one_flip_in_log
             # A snapshot that contradicts the log replaces it, perhaps before the checker has seen that write.
             mark = wal.snapshot
@@ -237,8 +242,8 @@ class Safety(Watcher):
             assert is_reset or proof is None, (
                 f"{process.id}: its log is cut before entry {proof}, which is intact in a later batch (5)"
             )
-            Excuse.DAMAGED_LAST_BATCH.count(self._sim.trace.marks)
-            raise UndetectableDamage
+            self._check_cut_is_noticed(process, kept, has_lost_vote=forgotten)
+            return
         covered = 0 if wal.snapshot is None else wal.snapshot.index
         assert not forgotten, f"durable term and vote were {expected}, after recovery they are {now}"
         shard = self.shards[process.spec.shard]
@@ -256,6 +261,22 @@ class Safety(Watcher):
         assert process.machine.disk.damaged or not file.read(end, file.size()).strip(b"\0"), (
             f"{process.id}: a part of a torn batch is still behind the end of its log (5)"
         )
+
+    def _check_cut_is_noticed(self, process: SimProcess, last_index: int, *, has_lost_vote: bool) -> None:
+        """Check that a node has marked its log as incomplete, after damage has cut off durable records up to
+        the entry `last_index`. Raises UndetectableDamage if these records have left no trace."""
+        opened, disk = process.opened, self._disks[process.id]
+        assert opened is not None
+        found = opened.wal.writer.recovered
+        assert opened.is_log_incomplete or not found.cut_bytes, f"{process.id} hides a cut of its log (22)"
+        is_covered = found.cut_end is None or (found.cut_end.index >= last_index and not has_lost_vote)
+        # A run without snapshots cannot recover, so its node must refuse to start.
+        if not (opened.is_log_incomplete and is_covered and process.machine.keeps_snapshots):
+            Excuse.VANISHED_BATCH.count(self._sim.trace.marks)
+            raise UndetectableDamage
+        del disk.terms[opened.wal.last_index :]
+        disk.hard_state, disk.lacks_end = opened.wal.hard_state, True
+        self._forget_lost_campaigns(process.id)
 
     def _identify_log(self, process: SimProcess) -> _Disk:
         """Return the record of the log that a node has just opened, and check invariant 22."""
@@ -300,7 +321,7 @@ class Safety(Watcher):
         """Return whether `node` may vote, and has answered the leader of `term` since the time `since_us`."""
         leader = self.shards[self._machines[node].shard].leaders[term]
         has_answered = self._acknowledgements.is_confirmed(leader, term, frozenset({node}), true_us=since_us)
-        return has_answered and not self._disks[node].is_recovering
+        return has_answered and not self._disks[node].has_forgotten
 
     def has_voted_for_loser(self, machine: Machine) -> bool:
         """Return whether another candidate than the machine's durable vote has won its current term."""
@@ -312,6 +333,9 @@ class Safety(Watcher):
 
     def on_recovery_finished(self, process: SimProcess) -> None:
         self._disks[process.id].is_recovering = False
+
+    def on_log_marked(self, process: SimProcess, is_incomplete: bool) -> None:
+        self._disks[process.id].lacks_end &= is_incomplete
 
     def on_opened(self, process: SimProcess) -> None:
         """Record the whole log of a restarted node as durable, because WAL recovery has synced it.
@@ -390,6 +414,14 @@ class Safety(Watcher):
         those that the node gave itself in elections that it did not win: only the ended process counted them.
         """
         self._disks[node] = _Disk(is_recovering=True)
+        self._forget_lost_campaigns(node)
+
+    def on_old_disk(self, node: NodeId) -> None:
+        """Record that a fault has given `node` an old copy of its disk."""
+        self._disks[node] = _Disk(lacks_end=True)
+        self._forget_lost_campaigns(node)
+
+    def _forget_lost_campaigns(self, node: NodeId) -> None:
         shard = self.shards[self._machines[node].spec.shard]
         for (voter, term), candidate in list(shard.votes.items()):
             if voter == candidate == node and shard.leaders.get(term) != node:
@@ -456,7 +488,7 @@ class Safety(Watcher):
             if old.term == new.term:
                 # A node that recovers from disk loss records a vote for the current leader.
                 assert old.vote in (None, new.vote) or Excuse.SECOND_VOTE.use_if(
-                    disk.is_recovering, self._sim.trace.marks
+                    disk.has_forgotten, self._sim.trace.marks
                 ), f"{process.id}: two votes in term {new.term}"
             disk.hard_state = new
             self._check_vote(process, new)
@@ -505,7 +537,7 @@ class Safety(Watcher):
             return
         shard = self.shards[process.spec.shard]
         vote = shard.votes.setdefault((process.id, state.term), state.vote)
-        as_leader = self._disks[process.id].is_recovering and shard.leaders.get(state.term) == state.vote
+        as_leader = self._disks[process.id].has_forgotten and shard.leaders.get(state.term) == state.vote
         assert vote == state.vote or Excuse.SECOND_VOTE.use_if(as_leader, self._sim.trace.marks), (
             f"{process.id} voted for {vote} and {state.vote} in term {state.term}"
         )
@@ -590,7 +622,7 @@ class Safety(Watcher):
             return self._disks[voter].terms[index - 1 : index] == held
 
         def has_entry_or_lost_disk(voter: NodeId) -> bool:
-            return has_entry(voter) or self._disks[voter].is_recovering or self._machines[voter].gone
+            return has_entry(voter) or self._disks[voter].has_forgotten or self._machines[voter].gone
 
         assert is_quorum(membership, has_entry) or Excuse.LOST_DISK.use_if(
             is_quorum(membership, has_entry_or_lost_disk), self._sim.trace.marks
@@ -739,7 +771,7 @@ class Safety(Watcher):
             # A peer that follows a newer leader may have truncated its log since.
             if index >= raft.first_index and disk.hard_state.term <= raft.term:
                 has_entry = index <= len(disk.terms) and disk.terms[index - 1] == raft.term_at(index)
-                assert has_entry or Excuse.LOST_DISK.use_if(disk.is_recovering, self._sim.trace.marks), (
+                assert has_entry or Excuse.LOST_DISK.use_if(disk.has_forgotten, self._sim.trace.marks), (
                     f"{process.id} believes that {peer} has its entry {index} (5)"
                 )
         self._check_lease(process, raft.lease_until_us())

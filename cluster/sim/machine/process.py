@@ -26,6 +26,7 @@ from azimuth.cluster.node.data_directory.startup import (
     StartupSettings,
     finish_recovery,
     has_log,
+    mark_log_incomplete,
 )
 from azimuth.cluster.node.host import HistoryStore
 from azimuth.cluster.raft.messages import Entry, HardState
@@ -64,8 +65,8 @@ class ProcessKilled(BaseException):
 
 
 class UndetectableDamage(Exception):
-    """A checker's finding that an injected fault has destroyed the last synced batch of a log. No single log
-    can tell that from a torn write."""
+    """A checker's finding that an injected fault has erased the last synced batches of a log, and has left no
+    trace of them."""
 
 
 class Ending(Enum):
@@ -302,7 +303,13 @@ class SimProcess:
         self.watcher.on_opened(self)
         if self.machine.keeps_snapshots:
             self.snapshot_setup = SnapshotSetup(
-                self, self._snapshot_policy(), opened.found, opened.recovering, self.machine.history_store
+                self,
+                self._snapshot_policy(),
+                opened.found,
+                opened.recovering,
+                self.machine.history_store,
+                is_log_incomplete=opened.is_log_incomplete,
+                cut_end=opened.wal.writer.recovered.cut_end,
             )
         opened.align_log(self.mark_snapshot, self._start_node)
 
@@ -562,6 +569,11 @@ class SimProcess:
         with self.machine.disk.instantly():
             finish_recovery(self.machine.data)
 
+    def mark_log_incomplete(self, is_incomplete: bool) -> None:
+        self.watcher.on_log_marked(self, is_incomplete)
+        with self.machine.disk.instantly():
+            mark_log_incomplete(self.machine.data, is_incomplete)
+
     # -- the engine ------------------------------------------------------------------------------------
 
     def make_engine(self, events: EngineEvents) -> SimEngine:
@@ -676,6 +688,7 @@ class Watcher:
     def on_opened(self, process: SimProcess) -> None: ...
     def on_created(self, process: SimProcess) -> None: ...
     def on_recovery_finished(self, process: SimProcess) -> None: ...
+    def on_log_marked(self, process: SimProcess, is_incomplete: bool) -> None: ...
     def on_mark(self, process: SimProcess, mark: SnapshotMark) -> None: ...
     def on_fork_written(self, process: SimProcess, data: bytes) -> None: ...
     def on_compact(self, process: SimProcess, up_to: Index) -> None: ...

@@ -231,8 +231,6 @@ class RandomOperators:
             ]
         for machine in [it for it in sim.machines_in_order if it.gone]:
             failures.append(self._remove_or_replace(machine))
-        for shard in sim.shards:
-            failures += self._replace_recovering_voters(shard)
         failures += [f"`status` does not say that {goal.description}" for goal in sim.goals.values()]
         return next(filter(None, failures), "")
 
@@ -251,13 +249,6 @@ class RandomOperators:
         ):
             return failure
         return "" if lost.id in self._sim.removed else self._run(f"node replace {lost.id}", directory)
-
-    def _replace_recovering_voters(self, shard: ShardId) -> list[str]:
-        """Replace all but one of the voters of `shard` that have lost their disks, as the manual advises,
-        because they wait for each other. Returns the failure of each command, or ""."""
-        voters = [it for it in self._sim.members_of(shard) if not it.spec.joining]
-        recovering = [it for it in voters if isinstance(it.node, AzimuthNode) and it.node.raft.recovering]
-        return [self._run(f"node replace {it.id}", self._directories[0]) for it in recovering[1:]]
 
     def _read_status(self, directory: Directory) -> list[Unfinished]:
         def read(platform: SimPlatform) -> None:

@@ -123,7 +123,6 @@ class AzimuthNode:
         self.inner.roster.on_records_changed.add(layout.save)
         self.admin = SimAdmin(process, self.inner, layout)
         self.refresh()
-        self.handshake = self.inner.handshake
         self.start = self.inner.start
         self.on_tick: Callable[[], None] = self.inner.on_tick
         if config.has_extension:
@@ -204,7 +203,7 @@ class AzimuthNode:
         peer = machine.node
         if self._greeted.get(sender) != machine.incarnations and isinstance(peer, AzimuthNode):
             self._greeted[sender] = machine.incarnations
-            self.inner.on_handshake(sender, peer.handshake)
+            self.inner.on_handshake(sender, peer.inner.handshake)
             assert machine.process is not None
             self._process.on_closed_by(machine.process, partial(self.inner.on_peer_disconnected, sender))
 

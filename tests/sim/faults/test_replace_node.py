@@ -161,10 +161,6 @@ class Maintained(Simulation):
             refuses = any(machine.corrupt for machine in self.machines_in_order)  # the operator cannot go on
             return refuses or not any(job.is_running for job in self.operators.jobs)
 
-        if not self.go(5 * SECOND, is_over):
-            recovering = [machine for machine in self.members_of(self.shards[0]) if machine.recovering]
-            if len(recovering) > 1:  # they wait for each other, and the refused command advises a replacement
-                self.planned.replace(recovering[:1])
         assert self.go(120 * SECOND, is_over), [job.error for job in self.operators.jobs]
         super()._finish_operations()
 

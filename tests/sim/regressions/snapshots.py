@@ -303,7 +303,9 @@ def two_at_once(stage: Stage) -> None:
     """Change the leader while a slow follower fetches a snapshot, so that the new leader offers another."""
     for _ in range(30):
         stage.acked(stage.rpush())
-    for _ in range(4):
+    for _ in range(12):
+        if stage.sim.trace.marks["snapshot_transfer_replaced"] > 1:
+            break
         stage.settle()
         victim = stage.others(stage.primary())[0]
         last = stage.raft(victim).last_index
