@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, Final
 import grpc
 
 from azimuth.cluster.errors import AzimuthError, ConfigError
-from azimuth.cluster.front.session.slow_log import OWN_GET, SLOW
+from azimuth.cluster.front.session.slow_log import SLOW
 from azimuth.cluster.node.admin import CHANGE_POLL_S, NodeAdmin
 from azimuth.cluster.runtime.consistency.checker import PassResult, to_messages
 from azimuth.cluster.runtime.consistency.engine_reads import ReadFailed
@@ -311,7 +311,7 @@ class AdminService(admin_pb2_grpc.AdminServicer):
         if engine is None or not engine.pid:
             return b"", after
         try:
-            (entries,) = await _answer(partial(engine.ask, [("SLOWLOG", OWN_GET.decode(), "-1")]), INFO_S)
+            (entries,) = await _answer(partial(engine.ask, [("SLOWLOG", "GET", "-1")]), INFO_S)
         except TimeoutError:
             return b"", after
         commands = node.clients.lanes.slow_clients.attributed(

@@ -142,6 +142,9 @@ def test_slow_log_keeps_its_client_although_every_later_batch_is_slow(make_clust
             pipeline.execute()
         entries = [entry for entry in other.slowlog_get(-1) if entry["command"].startswith(b"EVAL")]
         assert [entry["client_name"] for entry in entries] == [b"job"]
+        other.config_set("slowlog-log-slower-than", 0)
+        azimuth(cluster, "metrics")  # the node asks its engine for INFO
+        assert not [entry for entry in other.slowlog_get(-1) if entry["command"].startswith(b"INFO all")]
 
         other.config_set("slowlog-log-slower-than", 10_000)
         other.set("large", "x" * 1_100_000)

@@ -38,10 +38,9 @@ LOGS: Final = frozenset(
     f"{log}|{what}" for log in ("commandlog", "slowlog") for what in ("get", "len", "reset")
 )
 LENGTHS: Final = frozenset({"commandlog|len", "slowlog|len"})
-CHECK_CLIENT_NAME: Final = b"azimuth-consistency-check"  # the connection on which the node scans keys
+OWN_CLIENT_NAME: Final = b"azimuth-node"  # of the connections to the engine that serve no client
 DEFAULT_COUNT: Final = b"10"  # the default count of SLOWLOG GET
 SLOW: Final = b"slow"  # the name of SLOWLOG among the logs of COMMANDLOG
-OWN_GET: Final = b"gET"  # this spelling marks the node's own reads of the logs
 ALL_NOTED_BYTES_MAX: Final = 1 << 20  # no client is charged for the records
 OVERHEAD_PER_RECORD_BYTES: Final = 200  # beyond the command and the client's name
 RECORD_DELAYS_S: Final = range(-1, 4)  # from the time of an entry to that of its record
@@ -82,7 +81,7 @@ def may_count_entries(
 
 def _is_clients(entry: Entry) -> bool:
     command = entry[3]
-    if list(entry[5:6]) == [CHECK_CLIENT_NAME] or (command[0][-3:] == b"LOG" and OWN_GET in command):
+    if list(entry[5:6]) == [OWN_CLIENT_NAME]:
         return False
     if not command[0].isupper():  # the node sends its own commands in upper case
         return True

@@ -9,7 +9,7 @@ from typing import Any, Final
 import hiredis
 
 from azimuth.cluster.errors import AzimuthError
-from azimuth.cluster.front.session.slow_log import CHECK_CLIENT_NAME
+from azimuth.cluster.front.session.slow_log import OWN_CLIENT_NAME
 from azimuth.cluster.runtime.consistency import index_definitions, libraries
 from azimuth.cluster.runtime.consistency.compare import VERBATIM_BYTES_MAX
 from azimuth.cluster.runtime.valkey.connections import command
@@ -174,9 +174,7 @@ async def connect(engine: ValkeyEngine) -> AsyncIterator[EngineReader]:
         raise ReadFailed("it has no engine") from None
     try:
         connection = EngineReader(reader, writer)
-        await connection.pipeline(
-            [(b"CLIENT", b"SETNAME", CHECK_CLIENT_NAME), (b"CLIENT", b"NO-TOUCH", b"ON")]
-        )
+        await connection.pipeline([(b"CLIENT", b"SETNAME", OWN_CLIENT_NAME), (b"CLIENT", b"NO-TOUCH", b"ON")])
         yield connection
     finally:
         writer.transport.abort()

@@ -13,7 +13,7 @@ from typing import Final
 from azimuth.cluster.front.commands.parameters import LOG_LENGTHS
 from azimuth.cluster.front.lanes.lane import SLOW_US
 from azimuth.cluster.front.native.core import SlowCommand
-from azimuth.cluster.front.session.slow_log import ALL_NOTED_BYTES_MAX, OWN_GET, SLOW, Entry
+from azimuth.cluster.front.session.slow_log import ALL_NOTED_BYTES_MAX, SLOW, Entry
 from azimuth.cluster.node.host import Host
 from azimuth.cluster.node.node import Node
 from azimuth.cluster.runtime.valkey.engine import ValkeyEngine
@@ -84,9 +84,8 @@ class SlowLogWatcher:
             self._ask(dict.fromkeys(LOG_LENGTHS, FIRST_COUNT))
 
     def _ask(self, counts: dict[bytes, int]) -> None:
-        get = OWN_GET.decode()
         commands = [
-            ("SLOWLOG", get, str(count)) if log == SLOW else ("COMMANDLOG", get, str(count), log.decode())
+            ("SLOWLOG", "GET", str(count)) if log == SLOW else ("COMMANDLOG", "GET", str(count), log.decode())
             for log, count in counts.items()
         ]
         self._engine.ask(commands, partial(self._on_replies, counts))

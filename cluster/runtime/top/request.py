@@ -12,7 +12,7 @@ from operator import itemgetter
 from typing import Any, Final
 
 from azimuth.cluster.engine.info import fields_of, parse_info
-from azimuth.cluster.front.session.slow_log import OWN_GET, SLOW
+from azimuth.cluster.front.session.slow_log import SLOW
 from azimuth.cluster.node.node import Node
 from azimuth.cluster.runtime.consistency.engine_reads import ReadFailed, connect
 from azimuth.cluster.runtime.logs.slow_log_watcher import SlowLogWatcher
@@ -61,7 +61,7 @@ async def _add_engine_figures(reply: TopReply, node: Node, engine: ValkeyEngine)
     answer: asyncio.Future[list[Any]] = asyncio.get_running_loop().create_future()
     commands = [
         ("INFO", "memory", "keyspace"),
-        ("SLOWLOG", OWN_GET.decode(), str(SLOW_COMMANDS_MAX)),
+        ("SLOWLOG", "GET", str(SLOW_COMMANDS_MAX)),
         ("TIME",),
     ]
     if not engine.pid:

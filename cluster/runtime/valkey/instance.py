@@ -41,6 +41,7 @@ from azimuth.cluster.front.commands.parameters import (
 )
 from azimuth.cluster.front.protocol.lua import PLACE_SETTING
 from azimuth.cluster.front.protocol.resp import encode_command
+from azimuth.cluster.front.session.slow_log import OWN_CLIENT_NAME
 from azimuth.cluster.runtime.memory.engine import EngineMemory, decay_command
 from azimuth.cluster.runtime.valkey import rdb_version
 from azimuth.cluster.runtime.valkey.connections import Admin, Feed, LaneLink, Tap
@@ -167,6 +168,7 @@ class EngineInstance:
                 break
             except FileNotFoundError, ConnectionRefusedError:
                 await asyncio.sleep(0.004)
+        admin.call(lambda reply: None, "CLIENT", "SETNAME", OWN_CLIENT_NAME)
         self._admin = admin
 
     async def _introduce(self) -> None:
@@ -1049,5 +1051,6 @@ async def splits_script_errors(socket: Path) -> bool:
     This needs a separate connection, because the reply may not be valid RESP."""
     reader, writer = await asyncio.open_unix_connection(str(socket))
     with closing(writer):
-        writer.write(_FAILING_SCRIPT)
+        writer.write(encode_command([b"CLIENT", b"SETNAME", OWN_CLIENT_NAME]) + _FAILING_SCRIPT)
+        await reader.readline()
         return b"second" not in await reader.readline()
