@@ -222,6 +222,7 @@ def test_every_command_works_or_refuses_as_listed(hosts, tmp_path) -> None:
         assert "nothing to do" in run("upgrade", "--restart false")
         run("snapshot salvage", "rescued", error="nothing is lost")
         run("shard accept-loss", "0001", error="has not lost all its disks")
+        assert "nothing changed" in run("init")
         load.verify()
 
     files = json.loads(hosts.run(f"snapshot export empty-or-not --to {tmp_path / 'rdb'} --json").stdout)[
