@@ -10,7 +10,7 @@ from azimuth.cluster.front.commands.parameters import without_effect
 from azimuth.cluster.operations.settings import NOT_IN_ASYNC, Settings
 from azimuth.cluster.system.config import ClusterConfig
 
-EXIT_PENDING: Final = 3  # the change is committed, but not all nodes have applied it
+EXIT_PENDING: Final = 3  # a change is stored, but the nodes have not confirmed that its goal is reached
 
 
 def show_settings(settings: Settings, fields: Mapping[str, object], text: str, *, as_json: bool) -> None:

@@ -90,7 +90,8 @@ def drain(zone: str, directory: Path, as_json: bool) -> None:
     First every shard must be able to serve without the zone. Then primaries move to other zones, and the
     zone's nodes stop, one shard after another. If the command is interrupted, run it again.
 
-    Supervised nodes are not stopped: their primaries move away, and you stop the nodes on their hosts.
+    Supervised nodes are not stopped: their primaries move away, and you stop the nodes on their hosts. The
+    zone then counts as down for other drains and for upgrades, until you undrain it.
 
     \b
     Example:
@@ -122,7 +123,8 @@ def undrain(zone: str, directory: Path, as_json: bool) -> None:
     """Start a drained zone again, and give it its share of the primaries.
 
     It returns when the zone's nodes have caught up, and the zones that serve have equally many primaries.
-    Start supervised nodes on their hosts first.
+    Start supervised nodes on their hosts first. It also ends the claim that a killed `upgrade` has on a node
+    of the zone, so do not run it beside a drain or an upgrade.
 
     \b
     Example:

@@ -4,6 +4,7 @@ import os
 import time
 from dataclasses import replace
 from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
 from typing import Any, Final, TextIO
 
@@ -13,6 +14,7 @@ from rich.table import Table
 from azimuth.cli.options import GivenFile, GivenPath, dir_option, json_option
 from azimuth.cli.output import make_console, print_json, progress
 from azimuth.cli.password_file import read_first_password
+from azimuth.cli.settings import EXIT_PENDING
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.errors import ConfigError, clipped, counted
 from azimuth.cluster.migration.commands import start as starting
@@ -28,6 +30,8 @@ from azimuth.cluster.migration.commands.report import (
 from azimuth.cluster.migration.commands.target import open_target
 from azimuth.cluster.migration.commands.url import parse_url
 from azimuth.cluster.migration.process.config import SourceConfig
+from azimuth.cluster.operations.settings import effective_values, record_unfinished
+from azimuth.cluster.operations.unfinished import PROMOTION
 from azimuth.cluster.system.security.pem import read_pem_text
 
 PASSWORD_VARIABLE: Final = "AZIMUTH_SOURCE_PASSWORD"
@@ -284,7 +288,8 @@ def promote_command(pause_s: int | None, force: bool, timeout_s: int, directory:
 
     Stop the source's clients first, or pass --pause-source and move them to this cluster before the pause
     ends. The command refuses while the source takes writes. It exits with 1 also if the source took writes
-    during the promotion. If it is interrupted, run it again.
+    during the promotion, and with 3 if it has promoted the cluster but could not check that. If it is
+    interrupted, run it again.
 
     \b
     Examples:
@@ -296,11 +301,24 @@ def promote_command(pause_s: int | None, force: bool, timeout_s: int, directory:
         raise click.UsageError(
             "--force does not contact the source, so it cannot be used with --pause-source"
         )
-    with open_target(Launcher(directory)) as target, progress("promoting") as on_progress:
+    launcher = Launcher(directory)
+    with open_target(launcher) as target, progress("promoting") as on_progress:
         if force:
             result = promote_by_force(target, on_progress)
         else:
-            result = promote(target, pause_s=pause_s or 0, timeout_s=timeout_s, on_progress=on_progress)
+            on_cutover = partial(record_unfinished, launcher, PROMOTION, "")
+            result = promote(
+                target,
+                pause_s=pause_s or 0,
+                timeout_s=timeout_s,
+                on_progress=on_progress,
+                on_cutover=on_cutover,
+            )
+    if force or result.is_verified:
+        record_unfinished(launcher, PROMOTION, None)
+        is_unverified = False
+    else:  # a repeated command must not turn the failed check into a success
+        is_unverified = result.was_needed or PROMOTION in (effective_values(launcher) or {})
     _warn(*result.warnings)
     _print_promotion(result, as_json=as_json)
     if result.missed_writes:
@@ -308,6 +326,9 @@ def promote_command(pause_s: int | None, force: bool, timeout_s: int, directory:
             "the cluster is promoted, but a client wrote to the source meanwhile, and that write may be "
             "missing here: stop the source's clients"
         )
+    if is_unverified:
+        _warn("promoted, but not verified to have every write of the source; --force accepts that")
+        raise click.exceptions.Exit(EXIT_PENDING)
 
 
 def _print_promotion(result: Promotion, *, as_json: bool) -> None:

@@ -1,6 +1,6 @@
 """`azimuth certs`: the certificates of a cluster with TLS."""
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from datetime import UTC, datetime
 from pathlib import Path
 
@@ -10,6 +10,7 @@ from rich.table import Table
 from azimuth.cli.cluster.host_steps import copy_steps, print_last_steps
 from azimuth.cli.options import GivenPath, dir_option, json_option
 from azimuth.cli.output import make_console, print_json
+from azimuth.cli.settings import EXIT_PENDING
 from azimuth.cluster.control.certificates import ensure_certificates, expiries
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.operations.plan_hosts import pack
@@ -33,8 +34,8 @@ def certs(renew: bool, config: Path | None, directory: Path, as_json: bool) -> N
 
     It creates the certificates that are missing, are unusable, or expire within 30 days. Nodes use new files
     within a few seconds, without a restart. Where a supervisor runs the nodes, it names those that still have
-    another certificate, and prints the commands that copy the new ones. Run it again afterwards to check.
-    Keep ca.key where it is.
+    another certificate, prints the commands that copy the new ones, and exits with 3. Run it again afterwards
+    to check. Keep ca.key where it is.
 
     \b
     Examples:
@@ -57,7 +58,16 @@ def certs(renew: bool, config: Path | None, directory: Path, as_json: bool) -> N
         print_json(
             {"directory": str(where), "made": made, "expires": rows, "not_installed": outdated, "then": then}
         )
-        return
+    else:
+        _print_table(where, ends, made)
+        for node, why in outdated.items():
+            click.echo(f"{node} {why}")
+        print_last_steps(then)
+    if outdated:
+        raise click.exceptions.Exit(EXIT_PENDING)
+
+
+def _print_table(where: Path, ends: Mapping[str, datetime], made: Collection[str]) -> None:
     table = Table(caption=str(where))
     for column in ("certificate", "ends", "days left", ""):
         table.add_column(column)
@@ -65,9 +75,6 @@ def certs(renew: bool, config: Path | None, directory: Path, as_json: bool) -> N
         left = (end - datetime.now(UTC)).days
         table.add_row(name, end.date().isoformat(), str(left), "new" if name in made else "")
     make_console().print(table)
-    for node, why in outdated.items():
-        click.echo(f"{node} {why}")
-    print_last_steps(then)
 
 
 def find_outdated(launcher: Launcher, ends: Mapping[str, datetime]) -> dict[NodeId, str]:

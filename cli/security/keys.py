@@ -9,11 +9,22 @@ import click
 
 from azimuth.cli.options import dir_option, json_option
 from azimuth.cli.output import print_json, progress
+from azimuth.cli.settings import EXIT_PENDING
 from azimuth.cluster.archive.layout import ARCHIVE_PREFIX
 from azimuth.cluster.control.local.launcher import Launcher
-from azimuth.cluster.control.operations.keys import KeyReport, check_keys, enable, enable_on_hosts, rotate
+from azimuth.cluster.control.operations.keys import (
+    NOT_ENCRYPTED,
+    KeyReport,
+    check_keys,
+    enable,
+    enable_on_hosts,
+    find_unencrypted,
+    rotate,
+)
 from azimuth.cluster.errors import counted
+from azimuth.cluster.operations.topology_refresh import check_no_node_was_added
 from azimuth.cluster.system.config import NEW_KEY_FILE
+from azimuth.cluster.types import NodeId
 
 stores_option = click.option(
     "--store",
@@ -47,7 +58,8 @@ def keys_group() -> None:
 def keys_status(stores: tuple[str, ...], directory: Path, as_json: bool) -> None:
     """Show where the master key is kept, and check that it opens every node and snapshot.
 
-    The exit code is 1 if one of them cannot get the key, still needs an older key, or cannot be checked.
+    The exit code is 1 if one of them cannot get the key, still needs an older key, or cannot be checked, and
+    if the cluster has a key but a node is not encrypted yet.
 
     \b
     Examples:
@@ -105,7 +117,8 @@ def keys_rotate(
 def keys_enable(key: str, directory: Path, as_json: bool) -> None:
     """Encrypt a running cluster: the nodes restart one at a time, while clients work.
 
-    Where supervisors run the nodes, it prints what to copy to which host before you restart them.
+    Where supervisors run the nodes, it prints what to copy to which host before you restart them, and exits
+    with 3. Run it again afterwards: it exits with 0 once all nodes report that they are encrypted.
 
     Snapshots that were made before stay as they are. Delete them when you no longer need them.
 
@@ -118,20 +131,30 @@ def keys_enable(key: str, directory: Path, as_json: bool) -> None:
     if launcher.supervised():
         with progress("describing") as on_progress:
             packed = enable_on_hosts(launcher, key, on_progress)
-        _print_remaining_steps(launcher, packed, as_json=as_json)
-        return
-    with progress("encrypting") as on_progress:
-        done = enable(launcher, key, on_progress)
-    if as_json:
-        print_json({"key": launcher.config.encryption, "restarted": done.restarted})
+        if pending := find_unencrypted(launcher):
+            _print_remaining_steps(launcher, packed, pending, as_json=as_json)
+            raise click.exceptions.Exit(EXIT_PENDING)
+        check_no_node_was_added(launcher, launcher.node_ids())
+        restarted = []
     else:
-        click.echo(f"encrypted {counted(len(done.restarted), 'node')} with {launcher.config.encryption}")
-
-
-def _print_remaining_steps(launcher: Launcher, packed: list[Path], *, as_json: bool) -> None:
-    provider = launcher.config.encryption
+        with progress("encrypting") as on_progress:
+            restarted = enable(launcher, key, on_progress).restarted
     if as_json:
-        print_json({"key": provider, "restarted": [], "copy": {path.name: str(path) for path in packed}})
+        print_json({"key": launcher.config.encryption, "restarted": restarted, "pending": []})
+    elif restarted:
+        click.echo(f"encrypted {counted(len(restarted), 'node')} with {launcher.config.encryption}")
+    else:
+        click.echo(f"every node is encrypted with {launcher.config.encryption}")
+
+
+def _print_remaining_steps(
+    launcher: Launcher, packed: list[Path], pending: list[NodeId], *, as_json: bool
+) -> None:
+    provider = launcher.config.encryption
+    click.echo(f"azimuth: not known to be encrypted yet: {', '.join(pending)}", err=True)
+    if as_json:
+        copies = {path.name: str(path) for path in packed}
+        print_json({"key": provider, "restarted": [], "pending": pending, "copy": copies})
         return
     for path in packed:
         click.echo(f"copy {path}/* to /etc/azimuth on {path.name}")
@@ -178,7 +201,11 @@ def _show(launcher: Launcher, found: KeyReport, *, as_json: bool) -> None:
                 f"other master keys still open {counted(count, 'backup')}, because a copy of this cluster "
                 "has used their store. If a key has leaked, run: azimuth keys rotate --revoke"
             )
-        if provider and not found.is_complete:
+        if any(NOT_ENCRYPTED in each.trouble for each in found.nodes):
+            click.echo(
+                f"some nodes still write clear text. Run: azimuth keys enable --key {shlex.quote(provider)}"
+            )
+        elif provider and not found.is_complete:
             click.echo(
                 "not verified, so do not delete an older master key. Fix the causes above. Where an older "
                 f"key is still needed, run: azimuth keys rotate --to {shlex.quote(provider)}"

@@ -15,6 +15,7 @@ from rich.table import Table
 from azimuth.cli.options import GivenFile, dir_option, json_option
 from azimuth.cli.output import make_console, print_json
 from azimuth.cli.password_file import read_passwords
+from azimuth.cli.settings import EXIT_PENDING
 from azimuth.cluster.access.access_string import parse_access
 from azimuth.cluster.access.acl import ALL_PERMISSIONS, ALL_USERS, BY_TOKEN, OPEN_ACCESS, Access
 from azimuth.cluster.access.engine_users import DEFAULT
@@ -73,7 +74,7 @@ def carry_out(
     as_json: bool,
 ) -> None:
     """Apply a change of users or ACLs and print the result. `message` is the success message, or a function
-    that builds it from the new state."""
+    that builds it from the new state. Exits with EXIT_PENDING if a node has not confirmed the change."""
     changed = change_access(Launcher(directory), action, fields)
     behind = ", ".join(changed.behind)
     if behind:
@@ -86,6 +87,8 @@ def carry_out(
     else:
         result = message if isinstance(message, str) else message(changed.access)
         click.echo(f"{result} (not yet on {behind})" if behind else result)
+    if behind:
+        raise click.exceptions.Exit(EXIT_PENDING)
 
 
 def admission(access: Access, name: str) -> str:

@@ -7,7 +7,7 @@ import click
 from azimuth.cli.cluster.host_steps import store_steps
 from azimuth.cli.options import dir_option, json_option
 from azimuth.cli.output import progress
-from azimuth.cli.settings import show_change, show_settings
+from azimuth.cli.settings import EXIT_PENDING, show_change, show_settings
 from azimuth.cli.snapshot.stores import warn
 from azimuth.cluster.backups.commands.known_stores import forget_store, remember_local_store
 from azimuth.cluster.control.local.cluster_directory import HOSTS_NAME
@@ -116,3 +116,5 @@ def schedule(
         text,
         as_json=as_json,
     )
+    if then:
+        raise click.exceptions.Exit(EXIT_PENDING)

@@ -62,7 +62,7 @@ class Balancing(Part):
         primaries = known_primaries(context)
         if primaries.get(context.shard.id) != context.node_id:
             return  # gossip has named a successor before Raft has
-        able, preferred = context.raft.successors(), self._preferred_region.name
+        able, preferred = self._preferred_region.successors(), self._preferred_region.name
         to = better_place(context.topology, context.shard.id, primaries, able, preferred)
         if to is None:
             self._settled_term = term

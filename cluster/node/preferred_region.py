@@ -18,6 +18,7 @@ from azimuth.cluster.az.balance import better_place
 from azimuth.cluster.node.backoff import Backoff
 from azimuth.cluster.node.context import NodeContext
 from azimuth.cluster.node.health.monitor import HealthMonitor
+from azimuth.cluster.node.maintenance_claims import drained_zones
 from azimuth.cluster.node.setting_names import PREFERRED_REGION
 from azimuth.cluster.shard.routing.health import Health
 from azimuth.cluster.shard.settings import Values
@@ -62,6 +63,12 @@ class PreferredRegion:
         """The preferred region, or "" if there is none."""
         return preferred_region(self._context, self._settings())
 
+    def successors(self) -> list[NodeId]:
+        """Return the members that could take over now, except those in a drained zone."""
+        context, drained = self._context, drained_zones(self._settings())
+        in_service = {node.id for node in context.shard.nodes if node.az not in drained}
+        return [node for node in context.raft.successors() if node in in_service]
+
     @property
     def is_outside(self) -> bool:
         """Whether a region is preferred and this node is in another one."""
@@ -94,7 +101,7 @@ class PreferredRegion:
     def _healthy(self) -> list[NodeId]:
         """Return the other members that are responsive and not slow, and whose engine is not loading."""
         context = self._context
-        responsive, health = context.raft.successors(), context.shard_map.health
+        responsive, health = self.successors(), context.shard_map.health
         return [
             node.id
             for node in context.shard.nodes

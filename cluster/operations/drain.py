@@ -1,12 +1,12 @@
 """`azimuth az drain` and `undrain`: take a zone out of service on purpose, and bring it back.
 
-A drain first verifies that every shard can serve without the zone. It then moves primaries to other zones,
-and stops the nodes shard by shard once their clients have left (cluster/node/shutdown.py). The cluster
-serves after each step, so an interrupted drain can be repeated, or reverted with `undrain`. Nothing excludes
-a drain or an upgrade from another directory, because two at once can cost availability, but no data.
+A drain first verifies that every shard can serve without the zone, and claims the zone (maintenance.py). It
+then moves primaries to other zones, and stops the nodes shard by shard once their clients have left
+(cluster/node/shutdown.py). The cluster serves after each step, so an interrupted drain can be repeated, or
+reverted with `undrain`.
 
-An undrain starts the nodes, waits for them to catch up, and moves primaries one at a time until the zones are
-balanced.
+An undrain starts the nodes, waits for them to catch up, releases all claims in the zone, and moves primaries
+one at a time until the zones are balanced.
 """
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
@@ -15,6 +15,7 @@ from dataclasses import dataclass, field
 
 from azimuth.cluster.az.balance import better_place
 from azimuth.cluster.errors import ConfigError, LaunchError
+from azimuth.cluster.node.maintenance_claims import Claim
 from azimuth.cluster.operations.admin import Admin, ask
 from azimuth.cluster.operations.cluster_status import (
     commit_offsets,
@@ -24,6 +25,7 @@ from azimuth.cluster.operations.cluster_status import (
     primaries_by_shard,
 )
 from azimuth.cluster.operations.failover import FailedOver, check_has_successor, fail_over
+from azimuth.cluster.operations.maintenance import release_claims, take_claim
 from azimuth.cluster.operations.node_status import NodeStatus, ServingState
 from azimuth.cluster.operations.platform import Platform, await_serving
 from azimuth.cluster.operations.progress import Part, Progress, within
@@ -60,20 +62,23 @@ def drain(platform: Platform, az: str, on_progress: Progress) -> Change:
         change = Change(left=platform.supervised(zone))
         for shard in platform.topology.shards:
             stands_without(platform, admin, shard.id, zone, on_progress)
+        claim = Claim(az, "", platform.owner)
+        gone = take_claim(platform, admin, claim)
         record_unfinished(platform, DRAIN + az, "")
-        leave(platform, admin, zone, change.moved, on_progress)
+        leave(platform, admin, zone, gone, change.moved, on_progress)
         for number, shard in enumerate(platform.topology.shards):
             here = [node.id for node in shard.nodes if node.id in zone]
+            if not here:
+                continue
             step_progress = within(on_progress, f"shard {shard.id}", number, len(platform.topology.shards))
-            stands_without(platform, admin, shard.id, here, step_progress)
-            leave(
-                platform, admin, here, change.moved, step_progress
-            )  # rarely needed: a node has become primary again
+            stands_without(platform, admin, shard.id, gone, step_progress)
+            leave(platform, admin, here, gone, change.moved, step_progress)  # it may have been elected again
             step_progress(f"stopping {', '.join(here)}")
             change.nodes += platform.stop(here)
-            # A command in another directory may have stopped a second zone meanwhile.
-            stands_without(platform, admin, shard.id, here, step_progress)
+            stands_without(platform, admin, shard.id, gone, step_progress)  # a member may have failed
         check_no_node_was_added(platform, zone, az)
+        if not change.left:
+            release_claims(platform, admin, lambda other: other == claim)
         record_unfinished(platform, DRAIN + az, None)
     return change
 
@@ -90,12 +95,14 @@ def leave(
     platform: Platform,
     admin: Admin,
     nodes: Sequence[NodeId],
+    avoid: Collection[NodeId],
     moved: list[FailedOver],
     on_progress: Progress,
 ) -> None:
-    """Fail over every shard whose primary is one of `nodes`, and append the results to `moved`."""
+    """Fail over every shard whose primary is one of `nodes` to a node that is not in `avoid`, and append the
+    results to `moved`."""
     for shard in sorted(primaries_by_shard(admin.statuses(nodes).values())):
-        moved.append(fail_over(platform, admin, shard, on_progress, avoid=nodes))
+        moved.append(fail_over(platform, admin, shard, on_progress, avoid=avoid))
 
 
 def _check_has_log(platform: Platform) -> None:
@@ -168,9 +175,10 @@ def undrain(platform: Platform, az: str, on_progress: Progress, reconnect_s: flo
         local = [node for node in platform.node_ids() if node in zone and node not in away]
         change.nodes = platform.start(local)
         await_serving(platform, local, within(on_progress, "starting", 0, 4))
-        record_unfinished(platform, DRAIN + az, None)
         with platform.admin() as admin:
             await_caught_up(platform, admin, zone, within(on_progress, "catching up", 1, 4), local)
+            release_claims(platform, admin, lambda claim: claim.az == az)
+            record_unfinished(platform, DRAIN + az, None)
             await_clients(admin, dict.fromkeys(zone, reconnect_s), on_progress)
             if platform.config.primaries_return_after_s:  # otherwise rebalancing is disabled
                 change.moved = spread_primaries(platform, admin, within(on_progress, "balancing", 2, 4))
@@ -272,6 +280,7 @@ def spread_primaries(platform: Platform, admin: Admin, on_progress: Progress) ->
         answers = ask(topology, admin, platform.node_ids())
         primaries = {shard: it.node for shard, it in primaries_by_shard(answers.values()).items()}
         replicas = [node for node in shard.nodes if node.id in answers and answers[node.id].is_replica]
+        replicas = [node for node in replicas if not answers[node.id].is_drained]
         able = [node.id for node in replicas if not has_left(topology, node, answers)]
         if (to := better_place(topology, shard.id, primaries, able)) is not None:
             moved.append(fail_over(platform, admin, shard.id, on_progress, to))

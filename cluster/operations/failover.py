@@ -115,7 +115,8 @@ def _wait_ready(
     Only the replica `to` is considered if it is given, otherwise any replica that is not in `avoid`. Caught
     up means that the replica has applied everything that was committed when the wait began. A failover to a
     lagging replica would stall writes, and a recovering one may not campaign. A replica that is slow or has a
-    skewed clock is chosen only if there is no other. Replicas in the preferred region come first.
+    skewed clock is chosen only if there is no other. Replicas in the preferred region come first, and those
+    in a drained zone are never chosen.
     """
     shard = platform.topology.shard(platform.node(old).shard)
     engines = [node.id for node in shard.nodes if not (node.journal_only or node.joining)]
@@ -129,6 +130,8 @@ def _wait_ready(
         answers = admin.statuses([old, *able])
         if committed is None and old in answers:
             committed = answers[old].commit_offset
+        drained = sorted({it.az for node, it in answers.items() if node != old and it.is_drained})
+        answers = {node: it for node, it in answers.items() if node == old or not it.is_drained}
         replicas = [it for node, it in answers.items() if node != old and it.is_replica and not it.recovering]
         healthy = [answer for answer in replicas if not answer.has_gray_failure]
         ready = [answer for answer in healthy or replicas if answer.applied_offset >= (committed or 0)]
@@ -136,7 +139,8 @@ def _wait_ready(
             is_preferred = effective_topology(platform).regions.is_preferred
             return max(ready, key=lambda it: (is_preferred(it.az), it.applied_offset)).node
         if not any(node in answers for node in able):
-            raise LaunchError(f"{outcome}: {awaited} does not answer")
+            why = f"{', '.join(drained)} is drained" if drained else f"{awaited} does not answer"
+            raise LaunchError(f"{outcome}: {why}")
         waiter.sleep_or_raise(f"{awaited} to catch up", describe_states(able, answers))
 
 

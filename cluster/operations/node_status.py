@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from enum import Enum, StrEnum
 from typing import Final
 
+from azimuth.cluster.node.maintenance_claims import drained_zones
 from azimuth.cluster.raft.messages import BootstrapPhase
 from azimuth.cluster.raft.roles import Role
 from azimuth.cluster.runtime.pb.admin_pb2 import ReplicationStatus, RunningMove, StatusReply
@@ -227,6 +228,11 @@ class NodeStatus:
     def is_serving(self) -> bool:
         """Whether the node is a primary, a replica or a journal-only member, and not between states."""
         return self.serving in SERVING_ROLES
+
+    @property
+    def is_drained(self) -> bool:
+        """Whether the node knows that its zone is drained."""
+        return self.az in drained_zones(self.unfinished)
 
     @property
     def is_leader(self) -> bool:

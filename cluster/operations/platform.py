@@ -158,6 +158,11 @@ class Platform(ABC):
 
     # -- hooks for real machines ----------------------------------------------------------------------------
 
+    @property
+    def owner(self) -> str:
+        """The name of this copy of the directory, which no copy on another machine has."""
+        return str(self.directory)
+
     def issue_certificates(self, topology: Topology) -> None:
         """Issue the TLS certificates that the nodes of `topology` lack."""
         return

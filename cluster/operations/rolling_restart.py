@@ -1,7 +1,8 @@
 """The order and the safety steps of a rolling restart, for `azimuth upgrade` and the rollout on Kubernetes.
 
 The caller observes its nodes, lets `choose_next` choose one, calls `prepare_restart` if that node runs, and
-restarts it in its own way. Nodes are restarted in groups, by these rules:
+restarts it in its own way. To exclude other restarts, `upgrade` holds a claim (maintenance.py), and the
+rollout relies on the PodDisruptionBudget. Nodes are restarted in groups, by these rules:
 
 1. An outdated node that does not run is restarted at once, because it serves nobody.
 2. A running node is restarted only while all other nodes of its group are ready.
@@ -9,7 +10,7 @@ restarts it in its own way. Nodes are restarted in groups, by these rules:
 4. A group begins only when all earlier groups are updated and ready.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 
 from azimuth.cluster.az.topology import NodeSpec
@@ -52,17 +53,20 @@ def prepare_restart(
     chosen: RestartState,
     away_s: Mapping[NodeId, float],
     on_progress: Progress,
+    claimed: Collection[NodeId] = (),
 ) -> list[FailedOver]:
     """Wait until the shard can serve without the `chosen` node, and move its primary elsewhere if necessary.
 
     `away_s` has the downtime of the nodes that were restarted before, to which clients must reconnect first.
-    Returns the failover, if any. Raises LaunchError if the node must not stop now.
+    The `claimed` nodes count as down. Returns the failover, if any. Raises LaunchError if the node must not
+    stop now.
     """
     node, moved = chosen.node, list[FailedOver]()
+    gone = {node.id, *claimed}
     if chosen.is_primary:
         await_clients(admin, {it: away_s[it] for it in away_s if shard_of(it) == node.shard}, on_progress)
-    stands_without(platform, admin, node.shard, [node.id], on_progress)
-    leave(platform, admin, [node.id], moved, on_progress)
+    stands_without(platform, admin, node.shard, gone, on_progress)
+    leave(platform, admin, [node.id], gone, moved, on_progress)
     if moved:  # a failover can take a minute, in which another member may have failed
-        stands_without(platform, admin, node.shard, [node.id], on_progress)
+        stands_without(platform, admin, node.shard, gone, on_progress)
     return moved

@@ -5,6 +5,7 @@ from contextlib import contextmanager, suppress
 from typing import Final
 
 from azimuth.cluster.errors import AzimuthError, ConfigError, LaunchError
+from azimuth.cluster.operations.address_claims import read_reserved_nodes
 from azimuth.cluster.operations.admin import Admin, ask
 from azimuth.cluster.operations.layout import LayoutReplies, current_topology
 from azimuth.cluster.operations.platform import Platform
@@ -88,11 +89,20 @@ def refresh_topology(platform: Platform) -> None:
 
 
 def check_no_node_was_added(platform: Platform, handled: Collection[NodeId], az: str | None = None) -> None:
-    """Raise LaunchError if the cluster, or its zone `az`, now has a node that is not in `handled`.
+    """Raise LaunchError if the cluster, or its zone `az`, now has a node that is not in `handled`, or if
+    `shard add` has reserved such a node.
 
     A command that acts on all those nodes calls this before it reports success, because the directory's lock
     does not exclude the commands of other directories.
     """
+    with platform.admin() as admin:
+        reserved = read_reserved_nodes(admin, platform.topology)
+    for node in reserved:
+        if node.id not in handled and az in (None, node.az):
+            raise LaunchError(
+                f"shard {node.shard} is still being added, and this command has left out its nodes: repeat "
+                f"it after `azimuth shard add --id {node.shard}` or `azimuth shard remove {node.shard}`"
+            )
     refresh_topology(platform)
     nodes = platform.node_ids() if az is None else platform.nodes_of_az(az)
     if added := ", ".join(node for node in nodes if node not in handled):

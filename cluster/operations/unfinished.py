@@ -5,6 +5,7 @@ from dataclasses import dataclass
 from shlex import quote
 from typing import Final
 
+from azimuth.cluster.node.maintenance_claims import read_claims
 from azimuth.cluster.node.setting_names import UNFINISHED_PREFIX, WRITE_STOP
 from azimuth.cluster.types import ShardId
 
@@ -13,6 +14,7 @@ ROTATION: Final = "keys rotate"  # in state.json, with the key provider that an 
 REBALANCE: Final = UNFINISHED_PREFIX + "rebalance"  # a setting, with the shards that get no slots
 BY_SIZE: Final = "by-size"  # follows those shards if the rebalance evens out the memory
 DRAIN: Final = UNFINISHED_PREFIX + "drain."  # followed by a zone, the name of a setting with an empty value
+PROMOTION: Final = UNFINISHED_PREFIX + "promotion"  # a setting, until a promotion is verified or forced
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,3 +53,17 @@ def unfinished_in_settings(values: Mapping[str, str], shards: Collection[str]) -
         finish, undo = f"azimuth az drain {az}", f"azimuth az undrain {az}"
         found.append(Unfinished(None, f"{az} is being drained", finish, undo))
     return found
+
+
+def unfinished_claims(values: Mapping[str, str], upgrading: str) -> list[Unfinished]:
+    """Return the drained zones and the restarts that the settings `values` claim. `upgrading` is the owner
+    whose upgrade is already listed, or ""."""
+    found = []
+    for claim in read_claims(values):
+        undrain = f"azimuth az undrain {claim.az}"
+        if claim.node and claim.owner != upgrading:
+            what = f"a command in {claim.owner} is restarting {claim.node}"
+            found.append(Unfinished(None, what, "azimuth upgrade", undrain))
+        elif not claim.node and DRAIN + claim.az not in values:
+            found.append(Unfinished(None, f"{claim.az} is drained", undrain))
+    return list(dict.fromkeys(found))

@@ -19,6 +19,7 @@ from dataclasses import dataclass, field
 
 from azimuth.cluster.az.topology import NodeSpec
 from azimuth.cluster.errors import ConfigError, LaunchError
+from azimuth.cluster.node.maintenance_claims import read_claims
 from azimuth.cluster.operations.admin import Admin, ask, own_statuses
 from azimuth.cluster.operations.drain import (
     await_caught_up,
@@ -26,6 +27,7 @@ from azimuth.cluster.operations.drain import (
     spread_primaries,
 )
 from azimuth.cluster.operations.failover import FailedOver, check_has_successor
+from azimuth.cluster.operations.maintenance import release_restart_claim, restart_claim
 from azimuth.cluster.operations.modules import (
     await_modules,
     check_none_removed,
@@ -166,27 +168,32 @@ def restart_each(
         node = chosen.node.id
         step_progress = within(on_progress, node, len(away_s), len(due))
         step_progress("restarting")
-        done.moved += prepare_restart(platform, admin, chosen, away_s, step_progress)
-        begin = platform.clock.monotonic()
-        if restart and node not in platform.running():
-            _restart_by(restart, platform, admin, node)
-        else:
-            _restart_locally(platform, [node], step_progress)
+        with restart_claim(platform, admin, node, step_progress) as claimed:
+            done.moved += prepare_restart(platform, admin, chosen, away_s, step_progress, claimed)
+            begin = platform.clock.monotonic()
+            if restart and node not in platform.running():
+                _restart_by(restart, platform, admin, node)
+            else:
+                _restart_locally(platform, [node], step_progress)
         _check_restarted(platform, admin, [node], done, step_progress, restart)
         away_s[node] = platform.clock.monotonic() - begin
+    if not due:  # an interrupted command may have left its last claim
+        release_restart_claim(platform, admin)
     await_clients(admin, away_s, on_progress)
     if done.restarted and platform.config.primaries_return_after_s:
         done.moved += spread_primaries(platform, admin, on_progress)
 
 
 def _observe(platform: Platform, admin: Admin, outdated: Sequence[NodeId]) -> list[RestartState]:
-    """Return the `outdated` nodes as one group, beginning with those that do not answer. All count as running
-    and ready, because each restart waits for its node to catch up, and `prepare_restart` checks the rest."""
+    """Return the `outdated` nodes as one group, beginning with those that do not answer or are claimed, which
+    may be stopping. All count as running and ready, because each restart waits for its node to catch up, and
+    `prepare_restart` checks the rest."""
     answers = ask(platform.topology, admin, outdated)
     primaries = {node for node, it in answers.items() if it.is_primary}
+    claimed = {claim.node for it in answers.values() for claim in read_claims(it.unfinished)}
     return [
         RestartState(platform.node(node), is_outdated=True, is_running=True, is_primary=node in primaries)
-        for node in sorted(outdated, key=lambda node: node in answers)
+        for node in sorted(outdated, key=lambda node: (node in answers, node not in claimed))
     ]
 
 

@@ -195,13 +195,15 @@ def test_supervised_nodes_are_encrypted_one_after_the_other(directory: Path, sta
     assert "name a key that all their hosts have" in run_azimuth(directory, "keys", "enable").stderr
     key = directory / "master.keys"
     done = run_azimuth(directory, "keys", "enable", "--key", f"file:{key}")
-    assert done.returncode == 0, done.stderr
+    assert done.returncode == 3, done.stderr
     assert f"copy {directory / 'hosts' / '127.0.0.1'}/* to /etc/azimuth on 127.0.0.1" in done.stdout
     assert f"copy {key} to the same place on every host" in done.stdout
-    assert run_azimuth(directory, "keys", "status").stdout.count("not encrypted") == 3
+    status = run_azimuth(directory, "keys", "status")
+    assert (status.returncode, status.stdout.count("not encrypted")) == (1, 3)
     for node, process in running.items():
         process.terminate()
         assert process.wait(DEADLINE_S) == 0
         start_node(node=node)
         assert run_azimuth(directory, "status", "--wait").returncode == 0
     assert run_azimuth(directory, "keys", "status").stdout.count(": encrypted") == 3
+    assert run_azimuth(directory, "keys", "enable", "--key", f"file:{key}").returncode == 0

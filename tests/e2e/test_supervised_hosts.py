@@ -169,10 +169,14 @@ def test_every_command_works_or_refuses_as_listed(hosts, tmp_path) -> None:
     hosts.install("--region=east=az-a", "--region=west=az-b", "--region=third=az-c", "--round-trip-ms=1")
     tried = set()
 
-    def run(name: str, arguments: str = "", error: str = "") -> str:
-        """Run a command. It must succeed, or fail with `error` for a reason that applies to any cluster."""
+    def run(name: str, arguments: str = "", error: str = "", code: int = 0) -> str:
+        """Run a command. It must exit with `code`, or fail with `error` for a general reason."""
         done = hosts.run(f"{name} {arguments}")
-        assert done.returncode == int(bool(error)) and error in done.stderr, (name, done.stdout, done.stderr)
+        assert done.returncode == (code or bool(error)) and error in done.stderr, (
+            name,
+            done.stdout,
+            done.stderr,
+        )
         tried.add(name)
         return done.stdout
 
@@ -197,8 +201,10 @@ def test_every_command_works_or_refuses_as_listed(hosts, tmp_path) -> None:
         run("cost", "--seconds 1")
         run("top", "--once --seconds 1")
         run("failover", "0001")
-        for name in ("az isolate", "az heal", "az drain", "az undrain"):
+        for name in ("az isolate", "az heal", "az drain"):
             run(name, "az-c")
+        run("az drain", "az-b", error="az-c is drained")
+        run("az undrain", "az-c")
         run("parameters set", "maxmemory-policy volatile-lru")
         assert "volatile-lru" in run("parameters list")
         run("commands allow", "VADD")
@@ -254,7 +260,9 @@ def test_every_command_works_or_refuses_as_listed(hosts, tmp_path) -> None:
     run("user delete", "app")
     run("certs", error="has no TLS")  # tests/deploy/test_hosts_manual.py renews certificates
     run("keys rotate", error="is not encrypted")
-    assert "then restart one node after the other" in run("keys enable", f"--key file:{tmp_path / 'keys'}")
+    assert "then restart one node after the other" in run(
+        "keys enable", f"--key file:{tmp_path / 'keys'}", code=3
+    )
     assert tried == {name for name, policy in POLICIES.items() if policy.support is not Support.OFFLINE}
 
     hosts.kill(hosts.processes)

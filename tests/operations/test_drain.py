@@ -1,4 +1,4 @@
-"""A drain does not report success if another one has taken the shard's majority meanwhile."""
+"""A drain does not report success if a failure has taken the shard's majority meanwhile."""
 
 import pytest
 
@@ -27,5 +27,6 @@ def test_drain_fails_if_another_zone_stops_at_the_same_time(tmp_path, monkeypatc
     monkeypatch.setattr(AdminClient, "statuses", statuses)
     monkeypatch.setattr(launcher, "supervised", lambda _: [])
     monkeypatch.setattr(launcher, "stop", stop)
+    monkeypatch.setattr("azimuth.cluster.operations.drain.take_claim", lambda *_: ["0001-001"])
     with pytest.raises(LaunchError, match="needs 0001-002"):
         drain(launcher, "az-a", lambda _: None)

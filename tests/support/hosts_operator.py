@@ -82,8 +82,9 @@ class Operator:
         return [self.type(EXAMPLE_ADDRESS.sub(lambda it: self.addresses[it[0]], line)) for line in commands]
 
     def type(self, command: str) -> str:
-        """Run a shell command, which must succeed, and return its output. Also type the `ssh` and `scp` lines
-        that it prints, as soon as they appear, except those for a lost host."""
+        """Run a shell command, which must succeed unless certificates remain to be copied, and return its
+        output. Also type the `ssh` and `scp` lines that it prints,
+        as soon as they appear, except those for a lost host."""
         output = ""
         with subprocess.Popen(
             ["bash", "-e", "-c", command],
@@ -100,7 +101,8 @@ class Operator:
                     step = re.match(r"    (?:ssh|scp) .*?root@([\d.]+)", line)
                     if step and step[1] not in self.lost:
                         self.type(line)
-                assert shell.wait() == 0, f"{command}\n{output}"
+                code = 3 if "still has another certificate" in output else 0
+                assert shell.wait() == code, f"{command}\n{output}"
             finally:
                 if shell.poll() is None:
                     kill_families([ref for ref in [identify(shell.pid)] if ref is not None])

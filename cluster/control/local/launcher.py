@@ -13,6 +13,7 @@ import json
 import os
 import shutil
 import signal
+import socket
 import subprocess
 import sys
 from collections.abc import Callable, Collection, Iterator, Sequence
@@ -92,6 +93,10 @@ class Launcher(ClusterDirectory):
         super().__init__(directory)
         self.node_command = tuple(node_command)
         self._argv_of = argv_of
+
+    @property
+    def owner(self) -> str:
+        return f"{socket.gethostname()}:{self.directory.resolve()}"
 
     # -- settings and modules -------------------------------------------------------------------------------
 

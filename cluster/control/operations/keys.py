@@ -10,7 +10,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from azimuth import __version__
 from azimuth.cluster.archive.catalog import list_cluster_ids
@@ -38,8 +38,6 @@ from azimuth.cluster.control.local.up import asked_provider, check_provider
 from azimuth.cluster.control.operations.plan_hosts import pack_all
 from azimuth.cluster.errors import AzimuthError, ConfigError, LaunchError
 from azimuth.cluster.node.setting_names import DAILY_LINEAGE
-from azimuth.cluster.node.shard_changes import still_being_added
-from azimuth.cluster.operations.address_claims import read_reserved_nodes
 from azimuth.cluster.operations.admin import ask
 from azimuth.cluster.operations.progress import Progress
 from azimuth.cluster.operations.settings import effective_values
@@ -55,6 +53,8 @@ from azimuth.cluster.system.security.master_keys import KeyUnavailable, provider
 from azimuth.cluster.system.security.node_keys import read_wrapped
 from azimuth.cluster.system.store_identity import has_identity
 from azimuth.cluster.types import NodeId
+
+NOT_ENCRYPTED: Final = "not encrypted"
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,6 +96,13 @@ def ask_keys(launcher: Launcher, provider: str = "") -> list[NodeKey]:
     return [_check_node(launcher, node, answers.get(node), current) for node in launcher.node_ids()]
 
 
+def find_unencrypted(launcher: Launcher) -> list[NodeId]:
+    """Return the nodes that do not report that their files are encrypted."""
+    with launcher.admin() as admin:
+        answers = admin.keys(launcher.node_ids())
+    return [node for node in launcher.node_ids() if node not in answers or not answers[node].provider]
+
+
 def _check_node(launcher: Launcher, node: NodeId, answer: KeysReply | None, current: str) -> NodeKey:
     """Check whether `node` could decrypt its files with the current master key alone.
 
@@ -116,6 +123,8 @@ def _check_node(launcher: Launcher, node: NodeId, answer: KeysReply | None, curr
         wrapped, provider = _local_key(launcher, node) or ("", provider)
         if provider not in ("", wanted):
             problems.append(f"still needs {provider}")
+        elif wanted and answer is not None and not answer.provider:
+            problems.append(NOT_ENCRYPTED)
         elif wrapped:
             problems.append(why_outdated(wanted, wrapped))
     except (ConfigError, OSError) as error:
@@ -181,23 +190,11 @@ def rotate(
         while more := _check_snapshots(launcher, stores, rotation, known):
             snapshots += more
             known |= {(each.store, each.name) for each in more}
-        _check_no_node_is_left_out(launcher, [it.node for it in nodes])
+        check_no_node_was_added(launcher, [it.node for it in nodes])
         is_finished = KeyReport([], snapshots).is_complete and all(it.provider == provider for it in nodes)
         if is_finished and ROTATION in launcher.state().begun:
             launcher.note_begun(ROTATION, {})
         return KeyReport(nodes, snapshots)
-
-
-def _check_no_node_is_left_out(launcher: Launcher, handled: Collection[NodeId]) -> None:
-    """Raise AzimuthError if another command has added a node that is not in `handled`, or is about to start
-    one. Such a node has the previous encryption settings."""
-    with launcher.admin() as admin:
-        for node in read_reserved_nodes(admin, launcher.topology):
-            if node.id not in handled:
-                error = still_being_added(node.shard)
-                error.add_note("Its nodes do not have the new key. Repeat this command afterwards")
-                raise error
-    check_no_node_was_added(launcher, handled)
 
 
 @dataclass(frozen=True, slots=True)
@@ -446,8 +443,8 @@ def enable(launcher: Launcher, asked: str, on_progress: Progress) -> Upgraded:
                 )
             if not config.encryption:
                 launcher.change(replace(config, encryption=provider))
-            keys = admin.keys(launcher.node_ids())
-            due = [node for node in launcher.node_ids() if node not in keys or not keys[node].provider]
-            restart_each(launcher, admin, due, done, on_progress)
-        _check_no_node_is_left_out(launcher, answers)
+            restart_each(launcher, admin, find_unencrypted(launcher), done, on_progress)
+        check_no_node_was_added(launcher, answers)
+        if left := find_unencrypted(launcher):
+            raise LaunchError(f"{', '.join(left)} did not confirm the encryption: repeat this command")
     return done

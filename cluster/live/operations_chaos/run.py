@@ -143,7 +143,7 @@ class Operator:
         error = self.last_errors[str(command)] = output.strip().rpartition("\n")[2] if code > 0 else ""
         outcome = "done" if code == 0 else "killed" if code == -signal.SIGKILL else "failed"
         self._on_end(CommandRun(began_us, now_us(), str(command), outcome, command.is_outdated, error))
-        if code not in (0, 1, -signal.SIGKILL) or "this is a bug" in output:
+        if code not in (0, 1, 3, -signal.SIGKILL) or "this is a bug" in output:
             raise RuleBroken(f"`{command}` crashed with code {code}: {output[-2000:]}")
         if code == 0 and (problem := self.observe(command.goal)):
             raise RuleBroken(f"`{command}` reported success, but {problem}")

@@ -10,7 +10,7 @@ Its counter of changes (`rdb_changes_since_last_save`) ignores those.
 """
 
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -58,9 +58,17 @@ class Promotion:
     warnings: list[str] = field(default_factory=list)
 
 
-def promote(target: Target, *, pause_s: int, timeout_s: float, on_progress: Progress) -> Promotion:
+def promote(
+    target: Target,
+    *,
+    pause_s: int,
+    timeout_s: float,
+    on_progress: Progress,
+    on_cutover: Callable[[], None] = lambda: None,
+) -> Promotion:
     """Catch up with the source and promote every shard. `pause_s` is how long the source's writes stay paused
-    afterwards; with 0 they are not paused. Raises AzimuthError if not all shards were promoted."""
+    afterwards; with 0 they are not paused. `on_cutover` is called before the last check of the source.
+    Raises AzimuthError if not all shards were promoted."""
     primaries = target.wait_for_primaries()
     report = describe(primaries)
     if report["state"] == "promoted":
@@ -75,6 +83,7 @@ def promote(target: Target, *, pause_s: int, timeout_s: float, on_progress: Prog
             _catch_up(target, waiter, PAUSE_LAG_MS)
         elif report["state"] != "following":
             _catch_up(target, waiter, 0)
+    on_cutover()
     cutover = _Cutover(target, waiter, pause_s, earlier)
     goals = cutover.stop_writes_and_catch_up(on_progress)
     behind = [it for it in earlier if not has_reached(primaries[it].replication.sources, goals)]

@@ -7,6 +7,7 @@ from azimuth.cluster.node import Node
 from azimuth.cluster.node.admin import NodeAdmin, settings_reply
 from azimuth.cluster.node.layout_store import LayoutStore
 from azimuth.cluster.runtime.pb import admin_pb2
+from azimuth.cluster.shard.settings import SettingsRecord
 from azimuth.cluster.sim.machine.process import SimProcess
 from azimuth.cluster.sim.subjects import SubjectNode
 from azimuth.cluster.types import NodeId
@@ -51,6 +52,16 @@ class SubjectAdmin:
             uptime_ms=process.uptime_ms,
             serving="primary" if node.serves else "replica" if node.settled else "rebuilding",
             confirmed=node.serves,
+        )
+
+    async def Settings(self, request: admin_pb2.SettingsRequest) -> admin_pb2.SettingsReply:
+        """Accept every change and forget it, because such a system has no settings that could hold claims."""
+        changes = {name: value for name, (_, value) in json.loads(request.changes or "{}").items()}
+        return admin_pb2.SettingsReply(
+            cluster_id=self._process.sim.topology.cluster_id,
+            record=SettingsRecord().successors(changes, 0).encode(),
+            accepts_changes=True,
+            accepted=True,
         )
 
     async def Transfer(self, request: admin_pb2.TransferRequest) -> admin_pb2.TransferReply:

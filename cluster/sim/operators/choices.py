@@ -78,7 +78,9 @@ class Choices:
                 rivals = [f"shard remove {it}" for it in sim.shards[1:] if not sim.owners.slot_count(it)] * 4
                 rivals += [f"slots move {slots} --to {rng.choice(sim.shards)}", "slots cancel"]
             case ["az", "drain", name]:
-                rivals = [f"az drain {az}" for az in sim.config.azs if az != name]
+                rivals = [f"az drain {az}" for az in sim.config.azs if az != name] + ["upgrade"]
+            case ["upgrade"]:
+                rivals = [line, line, f"az drain {rng.choice(sim.config.azs)}"]
             case ["user", *_]:
                 rivals = [f"user create name{rng.randrange(10)}"]
             case ["function", verb, _]:

@@ -62,7 +62,7 @@ class Collisions:
         """Prepare the collision that the interruption of `run` names, if any."""
         process = run.process
         run.collides_late = run.line.startswith("slots") and process.rng.random() < 0.4
-        if process.interruption == "raced" and run.line.startswith(("az drain", "shard remove")):
+        if process.interruption == "raced" and run.line.startswith(("az drain", "upgrade", "shard remove")):
             process.interruption = "overtaken"  # it stops nodes because of what it has read earlier
         if process.interruption == "overtaken" and not run.collides_late:
             process.on_change.add(lambda number: self._overtake(run))

@@ -93,9 +93,7 @@ class Commands:
             case ["az", verb, az]:
                 return self._drain(az, is_undo=verb == "undrain")
             case ["upgrade"]:
-                voters = [it for it in self._voters() if not it.spec.journal_only]
-                is_reached = self._for_each(voters, lambda it: it.engine_version == NEWER_VERSION)
-                return Command(run_upgrade, is_reached, self._all_have_replicas())
+                return self._upgrade()
             case ["node", "sync"]:
                 return Command(sync_topology, lambda: True)
             case ["user", verb, name]:
@@ -121,6 +119,14 @@ class Commands:
     def _for_each(self, machines: list[Machine], holds: Callable[[Machine], bool]) -> Callable[[], bool]:
         """Return the goal that `holds` for each of `machines`, unless it has been removed."""
         return lambda: all(holds(it) or it.id in self._sim.removed for it in machines)
+
+    def _upgrade(self) -> Command:
+        """Return the upgrade of the voters, and of the running nodes that `shard add` has reserved."""
+        closed = self._check.is_closed
+        reserved = [it for it in self._sim.machines_in_order if not self._is_added(it.shard)]
+        nodes = [it for it in (*self._voters(), *reserved) if not it.spec.journal_only]
+        is_reached = self._for_each(nodes, lambda it: it.engine_version == NEWER_VERSION or closed(it.shard))
+        return Command(run_upgrade, is_reached, self._all_have_replicas())
 
     def _move(self, slots: SlotRange, to: ShardId) -> Command:
         missing = slot_mask([slots])

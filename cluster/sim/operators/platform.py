@@ -69,6 +69,7 @@ class SimPlatform(Platform):
     ) -> None:
         super().__init__(files.name, process, _Hosts(sim))
         self.files, self.process = files, process
+        self.command = ""  # its name, such as "az drain"
         self._sim, self._check = sim, check
 
     # -- files --
@@ -195,7 +196,9 @@ class SimPlatform(Platform):
         self.process.step()
         self.process.before_change(("stop", *nodes))
         machines = [self._sim.machines[node] for node in nodes if node in self._sim.machines]
-        self._check.on_stop(machines, self.process.began_us)
+        self._check.on_stop(
+            machines, self.process.began_us, needs_claim=self.command in ("az drain", "upgrade")
+        )
         for machine in machines:
             machine.is_stopped = True
         return [machine.process for machine in machines if machine.process is not None]

@@ -31,6 +31,7 @@ class CommandProcess(CommandClock):
         self.interruption = "none" if planned is None else planned.interruption
         self.rng = random.Random(f"command {sim.config.seed} {sim.world.now} {planned and planned.pick}")
         self.began_us = sim.world.now
+        self.ended_us = 1 << 62
         self.is_alive = True
         self.error = ""  # why it has ended without success
         self.on_exit = Subscribers[[]]()
@@ -60,7 +61,7 @@ class CommandProcess(CommandClock):
 
     def _exit(self, error: str) -> None:
         if self.is_alive:
-            self.is_alive, self.error = False, error
+            self.is_alive, self.error, self.ended_us = False, error, self._sim.world.now
             self._sim.trace.event(
                 self.name, "command_failed" if error else "command_succeeded", {"error": error}
             )

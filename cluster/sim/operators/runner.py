@@ -31,6 +31,9 @@ class Operators:
     def start(self, process: CommandProcess, name: str, operation: Operation, directory: Directory) -> None:
         """Run `operation` once in `process`, as the CLI runs the command `name`, such as "shard add"."""
         platform = SimPlatform(self.sim, self.check, directory, process)
+        platform.command = name
+        if name == "az undrain":
+            self.check.undrains.append(process)
 
         def command() -> None:
             with using_real_topology(platform, name, ignore):

@@ -55,9 +55,10 @@ def test_create_reports_whether_the_new_user_can_log_in(record: list[Access]) ->
 def test_change_names_the_nodes_that_still_accept_the_previous_users(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(command, "change_access", lambda *_: Changed(Access(), ("0001-001",)))
     ended = CliRunner().invoke(cli, ["user", "delete", "alice"], catch_exceptions=False)
-    assert (ended.exit_code, ended.stdout) == (0, "user alice: gone (not yet on 0001-001)\n")
+    assert (ended.exit_code, ended.stdout) == (3, "user alice: gone (not yet on 0001-001)\n")
     assert "still accepts the previous users" in ended.stderr
-    assert json.loads(output("user", "delete", "alice", "--json"))["behind"] == ["0001-001"]
+    ended = CliRunner().invoke(cli, ["user", "delete", "alice", "--json"], catch_exceptions=False)
+    assert (ended.exit_code, json.loads(ended.stdout)["behind"]) == (3, ["0001-001"])
 
 
 def test_default_user_without_password_means_no_login_is_required(record: list[Access]) -> None:

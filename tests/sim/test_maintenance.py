@@ -1,0 +1,138 @@
+"""Drains and restarts from different directories never stop a shard between them."""
+
+import pytest
+
+from azimuth.cluster.operations import drain
+from azimuth.cluster.operations.admin import ask
+from azimuth.cluster.operations.failover import fail_over
+from azimuth.cluster.operations.find_unfinished import unfinished_operations
+from azimuth.cluster.operations.shards import add_shard
+from azimuth.cluster.sim.model.engine import NEWER_VERSION
+from azimuth.cluster.sim.operators.commands import run_upgrade
+from azimuth.cluster.sim.operators.platform import Directory, SimPlatform
+from azimuth.cluster.sim.operators.runner import ignore
+from tests.sim.regressions.stage import SECOND
+from tests.sim.test_operators import booted
+
+pytestmark = pytest.mark.ci
+
+OPERATIONS = {
+    "az drain": lambda platform, az="az-b": drain.drain(platform, az, ignore),
+    "az undrain": lambda platform, az: drain.undrain(platform, az, ignore, reconnect_s=0),
+    "upgrade": run_upgrade,
+    "failover": lambda platform, to=None: fail_over(platform, platform.admin(), "0001", ignore, to),
+    "shard add": lambda platform: add_shard(platform, ignore),
+}
+
+
+@pytest.fixture
+def sim():
+    return booted(replicas=2, primaries_return_after_us=0)
+
+
+def start(sim, name, *arguments, directory=None):
+    directory = directory or Directory("other", sim.topology)
+    return sim.operators.run(name, lambda platform: OPERATIONS[name](platform, *arguments), directory)
+
+
+def error_of(sim, job):
+    assert sim.go(60 * SECOND, lambda: job.is_done or job.error)
+    error = job.error
+    job.kill()
+    assert sim.violations == []
+    return error
+
+
+def run(sim, name, *arguments, **options):
+    return error_of(sim, start(sim, name, *arguments, **options))
+
+
+def unfinished(sim):
+    def read(platform):
+        answers = ask(platform.topology, platform.admin(), platform.node_ids())
+        found.extend(it.description for it in unfinished_operations(platform, answers))
+
+    found = []
+    assert not error_of(sim, sim.operators.run("status", read, Directory("third", sim.topology)))
+    return found
+
+
+def pause_before(step, sim, monkeypatch):
+    """Suspend the first operator's command before its first `step`. Returns a list, which resumes that
+    command when it is cleared."""
+    original, waiting = getattr(SimPlatform, step), []
+
+    def wait(platform, nodes):
+        if platform.files is sim.operators.directory:
+            monkeypatch.setattr(SimPlatform, step, original)
+            waiting.extend(nodes)
+            while waiting:
+                platform.clock.sleep(0.1)
+        return original(platform, nodes)
+
+    monkeypatch.setattr(SimPlatform, step, wait)
+    return waiting
+
+
+@pytest.mark.parametrize("first", ["az drain", "upgrade"])
+@pytest.mark.parametrize("second", ["az drain", "upgrade"])
+def test_command_that_is_paused_before_its_stop_keeps_others_from_stopping(sim, first, second, monkeypatch):
+    waiting = pause_before("stop", sim, monkeypatch)
+    paused = start(sim, first, directory=sim.operators.directory)
+    assert sim.go(10 * SECOND, lambda: waiting)
+    zone = next(az for az in sim.config.azs if az != sim.machines[waiting[0]].az)
+    rival = start(sim, second, *[zone] * (second == "az drain"))
+    sim.go(3 * SECOND, lambda: rival.is_done or rival.error)
+    is_waiting = first == second == "upgrade"
+    assert is_waiting or f"azimuth az undrain {sim.machines[waiting[0]].az}" in error_of(sim, rival)
+    assert all(it.alive for it in sim.machines_in_order if it.id not in waiting)
+    waiting.clear()
+    assert not error_of(sim, paused)
+    if is_waiting:
+        assert sim.go(60 * SECOND, lambda: rival.is_done)
+    assert sim.violations == [] and unfinished(sim) == []
+
+
+def test_two_drains_at_once_leave_a_majority(sim, monkeypatch):
+    waiting = pause_before("stop", sim, monkeypatch)
+    paused = start(sim, "az drain", "az-a", directory=sim.operators.directory)
+    assert sim.go(10 * SECOND, lambda: waiting)
+    run(sim, "az drain", "az-b")
+    waiting.clear()
+    assert not error_of(sim, paused)
+
+
+def test_drained_zone_counts_as_down_while_its_supervised_nodes_run(sim, monkeypatch):
+    with monkeypatch.context() as supervisor:
+        supervisor.setattr(SimPlatform, "supervised", lambda platform, nodes: list(nodes))
+        supervisor.setattr(SimPlatform, "stop", lambda platform, nodes: [])
+        assert not run(sim, "az drain", "az-a")
+        assert "az-a is drained" in run(sim, "az drain", "az-b")
+    assert unfinished(sim) == ["az-a is drained"]
+    assert "az-a is drained" in run(sim, "upgrade")
+    assert "az-a is drained" in run(sim, "failover", "0001-001")
+    for _ in range(2):
+        assert not run(sim, "failover") and sim.primary_of("0001").az != "az-a"
+    assert not run(sim, "az undrain", "az-a") and not run(sim, "az drain", "az-b")
+
+
+@pytest.mark.parametrize("is_same_directory", [True, False])
+def test_claim_of_a_killed_upgrade_ends_in_its_directory_or_with_an_undrain(
+    sim, is_same_directory, monkeypatch
+):
+    waiting = pause_before("stop", sim, monkeypatch)
+    killed = start(sim, "upgrade", directory=sim.operators.directory)
+    assert sim.go(10 * SECOND, lambda: waiting)
+    killed.kill()
+    assert unfinished(sim) == [f"a command in operator is restarting {waiting[0]}"]
+    if not is_same_directory:
+        assert not run(sim, "az undrain", sim.machines[waiting[0]].az)
+    assert not run(sim, "upgrade", directory=sim.operators.directory if is_same_directory else None)
+    assert {it.engine_version for it in sim.machines_in_order} == {NEWER_VERSION} and unfinished(sim) == []
+
+
+def test_upgrade_fails_while_another_directory_has_reserved_nodes(sim, monkeypatch):
+    waiting = pause_before("start", sim, monkeypatch)
+    start(sim, "shard add", directory=sim.operators.directory)
+    assert sim.go(10 * SECOND, lambda: waiting)
+    assert "shard 0002 is still being added" in run(sim, "upgrade")
