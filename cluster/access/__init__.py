@@ -8,6 +8,7 @@ Read the files in this order:
    and applies that record, and ends the logins that no longer hold. acl_log.py lists the refused logins.
 3. Permissions: engine_users.py configures the users in the engine, which enforces their rules, as extended by
    acl_rules.py. authority.py authorizes changes of the cluster, with the message of confirmation.py.
+   staleness.py limits how long a node serves clients without such a confirmation.
 4. A forwarded login: node_tokens.py identifies the forwarder, tickets/ lets the login outlast its password,
    and router/ checks logins at a router, which knows no users.
 

@@ -5,8 +5,8 @@ has just started. Rules:
 
 1. A command whose effect spreads to other nodes runs only after a primary has confirmed, later than the
    command arrived, that this node has the current users. A change for all shards needs the primary of the
-   first shard, which commits the changes of users. The primary answers through its reply gate, so a deposed
-   one does not answer.
+   first shard, which commits the changes of users. The primary answers under its lease or through its reply
+   gate, so a deposed one does not answer.
 2. A change of settings is acknowledged when this node has read it from its shard's committed log.
 
 Requests and answers are side messages of gossip. Which commands need a confirmation is decided in
@@ -25,7 +25,7 @@ from azimuth.cluster.front.clients.client_state import Client
 from azimuth.cluster.front.protocol.resp import OK
 from azimuth.cluster.node.context import NodeContext
 from azimuth.cluster.node.settings import ClusterSettings
-from azimuth.cluster.types import NodeId, ShardId
+from azimuth.cluster.types import NodeId, ShardId, Subscribers
 
 # A change waits this many times as long as a command waits for a primary: 4 s, which outlasts a failover and
 # ends before the 5 s after which redis-py gives up.
@@ -56,6 +56,8 @@ class ChangeAuthority:
         self._number = 0  # of the last request: its time, so that an earlier process has used other numbers
         # The newest answered request to each shard, and the version of the users in the answer
         self._answers: dict[ShardId, tuple[int, int]] = {}
+        self.on_answer = Subscribers[[ShardId, Confirmation]]()
+        self.users_age_us: Callable[[], int] = lambda: 0  # staleness.py replaces it
         settings.commit_observers.append(self.on_progress)
 
     # -- permissions -----------------------------------------------------------------------------------------
@@ -106,8 +108,7 @@ class ChangeAuthority:
     def confirm(self, on_done: Callable[[bool], None], *, all_shards: bool) -> None:
         """Call `on_done(True)` once this node has all changes of users that were committed before this call,
         or `on_done(False)` after a timeout. `all_shards` is whether the change reaches other shards too."""
-        shard = self._confirming_shard(all_shards)
-        number = self._number = max(self._context.host.now_us(), self._number + 1)
+        shard, number = self._confirming_shard(all_shards), self._next_number()
 
         def is_over() -> bool:
             answered, version = self._answers.get(shard, (0, 0))
@@ -116,6 +117,14 @@ class ChangeAuthority:
         request = partial(self._request, shard, number)
         self._wait(is_over, request, on_done)
         self._context.host.call_soon(request)
+
+    def request(self, shard: ShardId) -> None:
+        """Ask the leader of `shard` once for a confirmation, which is passed to `on_answer`."""
+        self._request(shard, self._next_number())
+
+    def _next_number(self) -> int:
+        self._number = max(self._context.host.now_us(), self._number + 1)
+        return self._number
 
     def _confirming_shard(self, all_shards: bool) -> ShardId:
         return self._context.topology.shards[0].id if all_shards else self._context.shard.id
@@ -130,31 +139,40 @@ class ChangeAuthority:
     def on_message(self, sender: NodeId, data: bytes) -> None:
         """Handle a peer's request for a confirmation, or its answer."""
         try:
-            is_answer, number, access_version = decode_confirmation(data)
+            message = decode_confirmation(data)
         except ValueError as error:
             self._context.log.warning("confirmation_not_understood", peer=sender, reason=str(error))
             return
-        if not is_answer:
-            self._on_request(sender, number)
+        if not message.is_answer:
+            self._on_request(sender, message.number)
         elif (node := self._context.topology.find(sender)) is not None:
-            self._on_answer(node.shard, number, access_version)
+            self._on_answer(node.shard, message)
 
     def _on_request(self, sender: NodeId, number: int) -> None:
+        """Answer a request if this node leads. With a lease it needs no engine, which may be loading."""
         context = self._context
-        if context.is_primary and not context.installing:
+        if context.installing:
+            return
+        has_lease = context.settings.use_lease and context.raft.lease_valid(context.host.now_us())
+        if has_lease and context.has_applied_entry_of_term():
+            self._answer(sender, number)
+        elif context.is_primary:
             context.replica.gate.submit(context.replica.gate.committed, partial(self._answer, sender, number))
             context.touch()  # without a lease, the gate has started a ReadIndex round
 
     def _answer(self, sender: NodeId, number: int) -> None:
         context = self._context
+        version, index = context.users.access.version, context.raft.commit_index
+        answer = Confirmation(True, number, version, index, self.users_age_us())
         if sender == context.node_id:
-            self._on_answer(context.shard.id, number, context.users.access.version)
+            self._on_answer(context.shard.id, answer)
         else:
-            self._send(sender, Confirmation(True, number, context.users.access.version).encode())
+            self._send(sender, answer.encode())
 
-    def _on_answer(self, shard: ShardId, number: int, access_version: int) -> None:
-        if self._answers.get(shard, (0, 0))[0] < number <= self._number:
-            self._answers[shard] = number, access_version
+    def _on_answer(self, shard: ShardId, answer: Confirmation) -> None:
+        if self._answers.get(shard, (0, 0))[0] < answer.number <= self._number:
+            self._answers[shard] = answer.number, answer.access_version
+            self.on_answer.notify(shard, answer)
             self.on_progress()
 
     # -- commits ---------------------------------------------------------------------------------------------

@@ -9,8 +9,11 @@ class Confirmation(NamedTuple):
     """A request for a confirmation, or its answer."""
 
     is_answer: bool
-    number: int
-    access_version: int = 0  # in an answer: the version of the primary's users
+    number: int  # the time of the request, on the clock of its sender
+    # Only in an answer:
+    access_version: int = 0  # of the primary's users
+    commit_index: int = 0
+    users_age_us: int = 0  # since those users were last confirmed (staleness.py)
 
     def encode(self) -> bytes:
         packed: bytes = msgpack.packb(self)
@@ -20,6 +23,6 @@ class Confirmation(NamedTuple):
 def decode_confirmation(data: bytes) -> Confirmation:
     """Decode the result of `Confirmation.encode`. Raises ValueError if `data` is malformed."""
     match msgpack.unpackb(data):
-        case [bool(is_answer), int(number), int(access_version), *_]:
-            return Confirmation(is_answer, number, access_version)
+        case [bool(is_answer), int(number), *rest] if all(type(one) is int for one in rest[:3]):
+            return Confirmation(is_answer, number, *rest[:3])
     raise ValueError("not a confirmation")

@@ -1,7 +1,7 @@
 """Changes the users and ACLs of a running cluster through the first shard's primary, then waits for all
 nodes."""
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
@@ -13,10 +13,14 @@ from azimuth.cluster.operations.admin import Admin, Unreachable
 from azimuth.cluster.operations.find_primary import find_primary
 from azimuth.cluster.operations.node_status import NodeStatus
 from azimuth.cluster.operations.platform import Platform
+from azimuth.cluster.raft.config import DRIFT_PERCENT_MAX
 from azimuth.cluster.types import NodeId
 
 FIND_S = 10.0  # enough for an election and a promotion
 SPREAD_S = 10.0  # gossip reaches every node that answers within a second or two
+DISCONNECT_S = 1.0  # a stale node needs this long to disconnect its subscribers
+STALE_POLL_S = 0.5
+_REVOKING = ("user update", "user delete", "acl update", "acl apply")
 
 
 @dataclass(frozen=True, slots=True)
@@ -24,6 +28,7 @@ class Changed:
     access: Access
     behind: tuple[NodeId, ...]  # nodes that lack the change so far: dead, partitioned or without a primary
     refused: tuple[str, ...] = ()  # a message for each node whose engine refuses the changed user's rules
+    are_behind_stale: bool = False  # the nodes that are behind now refuse their clients (staleness.py)
 
 
 def read_access(platform: Platform) -> Access:
@@ -35,12 +40,17 @@ def read_access(platform: Platform) -> Access:
     return max(found, key=lambda access: access.version)
 
 
-def change_access(platform: Platform, action: str, fields: dict[str, Any]) -> Changed:
+def change_access(
+    platform: Platform, action: str, fields: dict[str, Any], on_wait: Callable[[str], None] | None = None
+) -> Changed:
     """Commit a change of users or ACLs, and wait for it to reach the nodes and the routers.
 
     `action` names the change, such as "user create", and `fields` holds its arguments (see
     cluster/access/acl.py). Returns the new users and ACLs, and the nodes that do not have them yet. Raises
     ConfigError if the change fails. Passwords in the access string apply only if `fields` has none.
+
+    If the change can revoke access, also waits until the nodes that lack it have become stale. `on_wait` then
+    gets a description of that wait.
     """
     if platform.config.durability == "async":
         raise ConfigError("an asynchronous cluster has no users")
@@ -52,22 +62,50 @@ def change_access(platform: Platform, action: str, fields: dict[str, Any]) -> Ch
         access = _change(client, platform, action, fields)
         for _ in platform.clock.waiter(SPREAD_S).polls():
             statuses = client.statuses(nodes)
-            late = [
-                node
-                for node, status in statuses.items()
-                if status.access_version < access.version
-                or ((status.is_primary or status.is_replica) and not status.users_in_engine)
-            ]
-            if not late and not _may_have_leases(statuses.values()):
+            if not (_lacking(statuses, access) or _may_have_leases(statuses.values())):
                 break
-    silent = [node for node in nodes if node not in statuses]
+        behind = _behind(nodes, statuses, access)
+        wait_s = _seconds_until_stale(platform, statuses, access) if behind and action in _REVOKING else 0
+        if wait_s and on_wait is not None:
+            on_wait(f"waiting {wait_s:.0f} s, until {', '.join(behind)} can no longer use the previous users")
+        until_s = platform.clock.monotonic() + wait_s
+        while behind and platform.clock.monotonic() < until_s:
+            platform.clock.sleep(STALE_POLL_S)
+            statuses = client.statuses(nodes)
+            behind = _behind(nodes, statuses, access)
     refused = tuple(
         f"node {node}: {problem}"
         for node, status in sorted(statuses.items())
         for problem in status.problems
         if problem.startswith(f"{RULES_REFUSED} {fields.get('name')} ")
     )
-    return Changed(access, tuple(sorted([*silent, *late])), refused)
+    return Changed(access, behind, refused, are_behind_stale=wait_s > 0)
+
+
+def _lacking(statuses: Mapping[NodeId, NodeStatus], access: Access) -> set[NodeId]:
+    """Return the nodes that report that they, or their engines, do not have `access` yet."""
+    return {
+        node
+        for node, status in statuses.items()
+        if status.access_version < access.version
+        or ((status.is_primary or status.is_replica) and not status.users_in_engine)
+    }
+
+
+def _behind(
+    nodes: Iterable[NodeId], statuses: Mapping[NodeId, NodeStatus], access: Access
+) -> tuple[NodeId, ...]:
+    return tuple(sorted(_lacking(statuses, access) | {node for node in nodes if node not in statuses}))
+
+
+def _seconds_until_stale(platform: Platform, statuses: Mapping[NodeId, NodeStatus], access: Access) -> float:
+    """Return after how long all nodes without `access` are stale. Returns 0 if they may never be: because
+    stale reads are allowed, or because the shards without it are a majority, and confirm each other."""
+    informed = {status.shard for status in statuses.values() if status.access_version >= access.version}
+    limits_ms = [status.stale_after_ms for status in statuses.values()]
+    if 2 * len(informed) < len(platform.topology.shards) or not all(limits_ms):
+        return 0
+    return max(limits_ms) / 1000 * (100 + DRIFT_PERCENT_MAX) / 100 + DISCONNECT_S
 
 
 def _may_have_leases(statuses: Iterable[NodeStatus]) -> bool:

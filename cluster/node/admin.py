@@ -351,6 +351,7 @@ def _counters(node: Node) -> dict[str, int]:
         "handing_over": int(node.replica.draining_to is not None),
         "access_version": node.users.access.version,
         "users_in_engine": int(node.replica.engine is None or node.users.lanes_open),
+        "stale_after_ms": 0 if node.staleness.allows_stale_reads else node.staleness.limit_us // 1000,
         "awaits_router_leases": int(node.router_leases.is_waiting),
         "writes_stopped": int(node.write_stop.is_confirmed),
         "cluster_version": VERSION,

@@ -208,6 +208,7 @@ class NodeSettings:
     raft: RaftConfig
     use_lease: bool = True
     unavailable_wait_us: int = 1_000_000  # how long a command waits for its shard to get a primary
+    stale_after_us: int = 10_000_000  # see access/staleness.py
     sessions_max: int = 10_000
     command_bytes_max: int = COMMAND_BYTES_MAX
     client_memory_bytes_max: int = CLIENT_MEMORY_BYTES_MAX  # the ceiling in front/clients/memory_budget.py

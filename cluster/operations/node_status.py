@@ -126,6 +126,7 @@ class NodeStatus:
     shards_lacking_functions: frozenset[str]  # or index definitions, as far as this primary knows
     users_in_engine: bool  # its engine has those users
     awaits_router_leases: bool  # a router may still use earlier users (node/router_leases.py)
+    stale_after_ms: int  # for how long it accepts logins while it is cut off; 0: without a limit
     tls_expires: int | None  # Unix time
     replication: ReplicationStatus
 
@@ -208,6 +209,7 @@ class NodeStatus:
                 name.rpartition("_")[2] for name in counters if name.startswith("lacks_functions_")
             ),
             users_in_engine=bool(counters.get("users_in_engine", 1)),
+            stale_after_ms=counters.get("stale_after_ms", 0),
             awaits_router_leases=bool(counters.get("awaits_router_leases")),
             tls_expires=counters.get("tls_expires"),
             replication=reply.replication,

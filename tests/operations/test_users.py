@@ -38,3 +38,29 @@ def test_change_waits_until_a_node_of_each_shard_reports_expired_leases(monkeypa
     monkeypatch.setattr(users, "_change", lambda *_: Access(2, {}))
     assert users.change_access(launcher, "user delete", {"name": "app"}).behind == ()
     assert len(polls) == (0 if must_wait else 1)
+
+
+@pytest.mark.parametrize(
+    ("action", "shards", "limit_ms", "must_wait"),
+    [
+        ("user delete", 1, 10_000, True),
+        ("user update", 2, 10_000, True),
+        ("user create", 1, 10_000, False),
+        ("user delete", 3, 10_000, False),
+        ("user delete", 1, 0, False),
+    ],
+)
+def test_revocation_waits_until_a_silent_node_is_stale(monkeypatch, action, shards, limit_ms, must_wait):
+    status = node_status(shard="0001", counters={"access_version": 2, "stale_after_ms": limit_ms})
+    launcher = SimpleNamespace(
+        config=SimpleNamespace(durability="sync"),
+        clock=SleepClock(),
+        topology=SimpleNamespace(shards=range(shards)),
+        node_ids=lambda: ["node-0", "node-1"],
+        admin=lambda: nullcontext(SimpleNamespace(statuses=lambda _: {"node-0": status})),
+    )
+    monkeypatch.setattr(users, "_change", lambda *_: Access(2, {}))
+    began_s = launcher.clock.monotonic()
+    changed = users.change_access(launcher, action, {"name": "app"})
+    assert changed.behind == ("node-1",) and changed.are_behind_stale == must_wait
+    assert (launcher.clock.monotonic() - began_s >= 12) == must_wait

@@ -19,6 +19,7 @@ from azimuth.cluster.errors import ConfigError, shown
 from azimuth.cluster.front.protocol.resp import strict_integer
 
 TIMEOUT: Final = "timeout"  # for idle clients; the node applies it, since the engine sees only lanes
+READS_WHEN_DOWN: Final = "cluster-allow-reads-when-down"  # the node applies it (access/staleness.py)
 MAXMEMORY: Final = "maxmemory"
 POLICY: Final = "maxmemory-policy"
 AUTO: Final = "auto"  # for `maxmemory`: computed by each node (runtime/memory/node.py)
@@ -77,6 +78,9 @@ _PARAMETERS: Final[dict[str, Parameter]] = {
     ),
     "active-expire-effort": Parameter("1", "how eagerly expired keys are looked for", least=1, most=10),
     "busy-reply-threshold": Parameter("5000", "ms after which a script can be killed, and others hear BUSY"),
+    "cluster-allow-reads-when-down": Parameter(
+        "no", "a node that is cut off accepts logins and reads without a time limit", _YES_NO
+    ),
     "commandlog-large-reply-max-len": Parameter("128", "replies that COMMANDLOG keeps"),
     "commandlog-large-request-max-len": Parameter("128", "requests that COMMANDLOG keeps"),
     "commandlog-reply-larger-than": Parameter("1048576", "bytes of these replies; -1: none", least=-1),

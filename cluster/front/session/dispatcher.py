@@ -11,7 +11,7 @@
 If a login is required, a client may do nothing else first. If a command that would have changed the
 connection's state fails with a transient error, the commands after it do not run in the old state
 (state_commands.py). A command that changes the cluster waits for a primary's confirmation
-(cluster_changes.py).
+(cluster_changes.py), and so do most commands at a node that has long had none (stale_commands.py).
 """
 
 from typing import assert_never
@@ -58,6 +58,7 @@ from azimuth.cluster.front.session.reply_queue import BlockingCommand, Effect
 from azimuth.cluster.front.session.restore import RESTORES, RestoreConverter
 from azimuth.cluster.front.session.search_commands import FLUSHES, SearchCommands
 from azimuth.cluster.front.session.sender import Sender
+from azimuth.cluster.front.session.stale_commands import maybe_hold_if_stale
 from azimuth.cluster.front.session.state_commands import (
     STATE_COMMANDS,
     StateChange,
@@ -229,6 +230,8 @@ class Dispatcher:
         if is_paused and spec.full_name not in command_sets.NEVER_PAUSED:
             self._pipeline.wait_for_primary(command)
             return
+        if maybe_hold_if_stale(host, self._pipeline, command, spec):
+            return
         counts_entries = spec.full_name in slow_log.LENGTHS and not host.is_forwarding
         if counts_entries and self._sender.may_count_log_entries(spec) is None:
             self._pipeline.wait_for_primary(command)
@@ -308,6 +311,8 @@ class Dispatcher:
         settlement = host.server_state.settlement
         is_paused = host.engine_host is not None and host.engine_host.holds_all
         if not self._client.user and host.table is not None and self._maybe_wait_for_users(command):
+            return
+        if opening.login and maybe_hold_if_stale(host, self._pipeline, command, None):
             return
         if host.table is None or is_paused or (opening.key and settlement and settlement.awaits_promotion):
             self._pipeline.wait_for_primary(command)

@@ -421,6 +421,17 @@ class Authority(Protocol):
     def reply_after_commit(self, on_done: Callable[[bytes], None], reply: bytes) -> None: ...
 
 
+class StaleState(Protocol):
+    """The node's knowledge of whether its data and users are current (access/staleness.py)."""
+
+    @property
+    def expiry_us(self) -> int: ...
+    @property
+    def has_stale_users(self) -> bool: ...
+    @property
+    def allows_stale_reads(self) -> bool: ...
+
+
 class Settlement(Protocol):
     """The node's service that settles forwarders' lost commands (node/settlement/service.py)."""
 
@@ -507,6 +518,7 @@ class SharedServerState:
     identity: NodeIdentity | None = None  # None in a router
     batches: BatchSource | None = None  # None in a router
     authority: Authority | None = None  # None: there are no users, and no other node follows a change
+    staleness: StaleState | None = None  # None in a router
     client_errors: ClientErrors = field(default_factory=lambda: ClientErrors(NullLog(), contains=False))
     check_for_pause: Callable[[], bool] | None = None  # see forwarder/pause_detector.py
     pause_checked_once: Callable[[], AbstractContextManager[None]] = nullcontext

@@ -14,6 +14,7 @@ from azimuth.cluster.access.node_tokens import (
     NodeTokens,
     farewell_for,
 )
+from azimuth.cluster.access.staleness import Staleness
 from azimuth.cluster.access.tickets.commands import TicketCommands
 from azimuth.cluster.access.tickets.service import Tickets
 from azimuth.cluster.az.topology import NodeSpec, Topology
@@ -138,6 +139,7 @@ class Clients(Part):
         parameters: Parameters,
         cross_shard: CrossShardEffects,
         authority: Authority,
+        staleness: Staleness,
         router_leases: RouterLeases,
         search: SearchService,
         psync: PsyncServer,
@@ -166,6 +168,7 @@ class Clients(Part):
         self.psync = psync
         self._settlement = settlement
         self._tickets = tickets
+        self._staleness = staleness
         self._answers = TicketCommands(tickets).added_to(ANSWERS)
         self.table: CommandTable | None = None  # None until the engine has booted
         self.engine_mark = 0  # distinguishes this run of the engine from earlier ones
@@ -256,6 +259,7 @@ class Clients(Part):
             caches=self.open_sessions.caches,
             identity=context.identity_of(context.node_id),
             authority=authority,
+            staleness=staleness,
             client_errors=ClientErrors(context.log, contains=context.settings.contains_client_errors),
             check_for_pause=None if forwarder is None else forwarder.pause_detector.check,
             pause_checked_once=nullcontext if forwarder is None else forwarder.pause_detector.checked_once,
@@ -372,6 +376,24 @@ class Clients(Part):
                 session.give_up(CloseReason.ACCESS_ENDED)
         if self.native_path is not None:
             self.native_path.upstreams.disconnect_addresses(is_refused)
+
+    def on_staleness_changed(self) -> None:
+        self.publish_state()
+        self.retry_soon()
+
+    def _disconnect_stale_listeners(self) -> None:
+        """Disconnect the clients of a stale node that get output without sending commands. They would wait
+        in vain, keep an outdated cache, or outlast their user."""
+        state = self._staleness
+        if self.now_us() < state.expiry_us or state.allows_stale_reads:
+            return
+        self.sessionless.open_those_with_state()
+        for _, session in sorted(self.sessions.items()):
+            is_blocked = session.replies.blocked_in is not None or session.native.status.blocked
+            sees_commands = state.has_stale_users and (self.monitors.has(session) or session.is_psync_client)
+            if is_blocked or sees_commands or session.subscriber.is_subscribed or session.tracking.is_on:
+                session.tracking.invalidate_all()
+                session.give_up(CloseReason.NO_PRIMARY, at_once=True)
 
     def dismiss_all(self) -> None:
         """Close each client's connection after its next reply, because this node is about to stop serving.
@@ -587,6 +609,7 @@ class Clients(Part):
         if write and self.write_refusal and self.is_primary:
             raise write_refused(self.write_refusal)
         may_run = not self._holds_back(write=write) and context.users.lanes_open  # a redirect never waits
+        may_run = may_run and not (write and self._staleness.has_stale_users)
         if context.installing or (moving and (readonly or replica.serving is Serving.PRIMARY)):
             return Route.WAIT  # the data is being replaced, or the slot is moving
         if replica.serving is Serving.PRIMARY:
@@ -653,6 +676,7 @@ class Clients(Part):
             context.raft.leader,
             self.table is None,
             context.users.lanes_open,
+            self.now_us() >= self._staleness.expiry_us,
             held,
             moving,
             self._reachable_leader is None,
@@ -734,6 +758,7 @@ class Clients(Part):
 
     def on_slow_tick(self, now_us: int) -> None:
         self._senders.note_closes()
+        self._disconnect_stale_listeners()
         if self.forwarder is not None and now_us >= self._next_unbound_check_us:
             self._next_unbound_check_us = now_us + UNBOUND_US
             self.forwarder.replace_unbound_links(lambda node: True)
@@ -976,6 +1001,7 @@ class Clients(Part):
         return Policy(
             holds_commands=context.installing
             or not context.users.lanes_open
+            or self.now_us() >= self._staleness.expiry_us
             or context.roster.was_removed
             or self._dismisses  # only Python closes a connection together with a reply
             or replica.draining_to is not None

@@ -90,6 +90,7 @@ pttl; 2; readonly fast; 1 1 1; @keyspace @read @fast; nondeterministic_output; R
 psubscribe; -2; pubsub noscript loading stale; 0 0 0; @pubsub @slow; ;
 publish; 3; pubsub loading stale fast; 0 0 0; @pubsub @fast; ;
 punsubscribe; -1; pubsub noscript loading stale; 0 0 0; @pubsub @slow; ;
+readonly; 1; loading stale fast; 0 0 0; @fast @connection; ;
 replconf; -1; admin noscript loading stale allow_busy; 0 0 0; @admin @slow @dangerous; ;
 restore; -4; write denyoom; 1 1 1; @keyspace @write @slow @dangerous; ; OW update
 role; 1; noscript loading stale fast; 0 0 0; @admin @fast @dangerous; ;

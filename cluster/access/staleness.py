@@ -1,0 +1,160 @@
+"""Limits how long a node serves clients without a confirmation that its data and its users are current.
+
+Every node asks its shard's leader for a confirmation (authority.py) several times within the limit. An answer
+counts from the time of its request, and only once this node has applied what the answer names. So neither a
+delayed message, nor a paused process, nor a lagging log extends the limit.
+
+1. A replica's data are stale when its leader's last confirmation is older than the limit. A primary needs
+   none, because its replies pass the reply gate.
+2. The users are confirmed by the leader of the first shard, which commits their changes. The leaders of the
+   other shards ask it, and their own answers state the age of that confirmation.
+3. The leaders of most shards together also confirm the users, so that the loss of the first shard stops no
+   other. A revocation is therefore in force everywhere only when most shards have had it for the whole limit
+   (operations.py).
+
+front/session/stale_commands.py decides which commands a stale node refuses.
+"""
+
+from collections.abc import Callable
+from typing import Final
+
+from azimuth.cluster.access.authority import ChangeAuthority
+from azimuth.cluster.access.confirmation import Confirmation
+from azimuth.cluster.front.commands.parameters import READS_WHEN_DOWN
+from azimuth.cluster.node.context import NodeContext
+from azimuth.cluster.node.parameters import Parameters
+from azimuth.cluster.node.part import Part
+from azimuth.cluster.shard.replica_host import Serving
+from azimuth.cluster.types import ShardId
+
+NEVER_US: Final = 1 << 62
+ELECTIONS_PER_LIMIT: Final = 5  # so that no failover reaches the limit, whatever the election timeout
+REQUESTS_PER_LIMIT: Final = 5
+RETRY_US: Final = 100_000  # between requests, once half of the limit has passed
+
+
+class Staleness(Part):
+    """The times at which this node's data and users were last known to be current."""
+
+    def __init__(
+        self,
+        context: NodeContext,
+        authority: ChangeAuthority,
+        parameters: Parameters,
+        on_change: Callable[[], None],
+    ) -> None:
+        """Start the limit now, because a node serves nothing until it has caught up with its own shard.
+        `on_change` is called when the node has become stale or current."""
+        settings, now_us = context.settings, context.host.now_us()
+        elections_us = ELECTIONS_PER_LIMIT * 1000 * settings.raft.election_timeout_max_ms
+        self.limit_us = max(settings.stale_after_us, elections_us)
+        self._context = context
+        self._authority = authority
+        self._parameters = parameters
+        self._on_change = on_change
+        self._data_us = self._requested_us = now_us
+        self._users_us = now_us if self._is_in_first_shard else now_us - self.limit_us
+        self._open_us = now_us - self.limit_us  # when the cluster was last known to need no login
+        self._shards_us: dict[ShardId, int] = {}  # when each shard's leader last had no newer users
+        self._unapplied: list[tuple[ShardId, Confirmation]] = []
+        self._reported = False, False  # the staleness of the data and of the users
+        authority.on_answer.add(self._on_answer)
+        authority.users_age_us = self._users_age_us
+
+    # -- the state -------------------------------------------------------------------------------------------
+
+    @property
+    def allows_stale_reads(self) -> bool:
+        return self._parameters.values.get(READS_WHEN_DOWN, "no").lower() == "yes"
+
+    @property
+    def has_stale_data(self) -> bool:
+        return self._context.host.now_us() >= self._data_expiry_us
+
+    @property
+    def has_stale_users(self) -> bool:
+        return self._context.host.now_us() >= self._users_expiry_us
+
+    @property
+    def expiry_us(self) -> int:
+        """The time from which this node refuses some commands, unless it gets a confirmation before."""
+        if self.allows_stale_reads:
+            return self._users_expiry_us if self._context.is_primary else NEVER_US
+        return min(self._data_expiry_us, self._users_expiry_us)
+
+    @property
+    def _data_expiry_us(self) -> int:
+        context = self._context
+        serves_own_copy = context.cluster_enabled and context.replica.serving is Serving.REPLICA
+        return self._data_us + self.limit_us if serves_own_copy else NEVER_US
+
+    @property
+    def _users_expiry_us(self) -> int:
+        if self._context.users.is_open or (self._context.is_primary and self._is_in_first_shard):
+            return NEVER_US
+        return max(self._users_us, self._open_us) + self.limit_us
+
+    @property
+    def _is_in_first_shard(self) -> bool:
+        return self._context.shard.id == self._context.topology.shards[0].id
+
+    def _users_age_us(self) -> int:
+        """Return for how long the users of this leader have not been confirmed."""
+        return 0 if self._is_in_first_shard else self._context.host.now_us() - self._users_us
+
+    # -- requests and answers --------------------------------------------------------------------------------
+
+    def on_tick(self, now_us: int) -> None:
+        context = self._context
+        if context.users.is_known and context.users.is_open:
+            self._open_us = now_us
+        self._count_applied_answers()
+        is_urgent = now_us + self.limit_us // 2 >= min(self._data_us + self.limit_us, self._users_expiry_us)
+        if now_us - self._requested_us >= (RETRY_US if is_urgent else self.limit_us // REQUESTS_PER_LIMIT):
+            self._requested_us = now_us
+            for shard in self._shards_to_ask(now_us):
+                self._authority.request(shard)
+
+    def _shards_to_ask(self, now_us: int) -> list[ShardId]:
+        """Return the own shard and, for a leader, the first one. If the first shard has left a request
+        unanswered, return all shards."""
+        context = self._context
+        if self._is_in_first_shard or context.users.is_open or not context.raft.is_leader:
+            return [context.shard.id]
+        shards = [shard.id for shard in context.topology.shards]
+        is_overdue = now_us - self._users_us > 3 * self.limit_us // (2 * REQUESTS_PER_LIMIT)
+        return shards if is_overdue else [context.shard.id, shards[0]]
+
+    def _on_answer(self, shard: ShardId, answer: Confirmation) -> None:
+        self._unapplied.append((shard, answer))
+        self._count_applied_answers()
+
+    def _count_applied_answers(self) -> None:
+        """Count the answers whose users and entries this node has, and keep the others until they expire."""
+        context, answers, self._unapplied = self._context, self._unapplied, []
+        for shard, answer in answers:
+            has_users = context.users.access.version >= answer.access_version
+            has_entries = shard != context.shard.id or context.replica.stream.index >= answer.commit_index
+            if has_users:
+                self._confirm_users(shard, answer)
+            if has_entries and shard == context.shard.id:
+                self._data_us = max(self._data_us, answer.number)
+            if not (has_users and has_entries) and context.host.now_us() < answer.number + self.limit_us:
+                self._unapplied.append((shard, answer))
+        self._report_change()
+
+    def _confirm_users(self, shard: ShardId, answer: Confirmation) -> None:
+        self._shards_us[shard] = max(answer.number, self._shards_us.get(shard, answer.number))
+        times_us = sorted(self._shards_us.get(one.id, -NEVER_US) for one in self._context.topology.shards)
+        majority_us = times_us[(len(times_us) - 1) // 2]
+        self._users_us = max(self._users_us, answer.number - answer.users_age_us, majority_us)
+
+    def _report_change(self) -> None:
+        data, users = state = self.has_stale_data, self.has_stale_users and self._context.users.is_known
+        if state != self._reported:
+            self._reported = state
+            if data or users:
+                self._context.log.warning("node_stale", data=data, users=users)
+            else:
+                self._context.log.info("node_current")
+            self._on_change()

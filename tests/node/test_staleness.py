@@ -1,0 +1,228 @@
+"""A node that is cut off serves its data and its users only for a limited time."""
+
+import pytest
+
+from azimuth.cluster.access.acl import Access, User
+from azimuth.cluster.front.commands.parameters import READS_WHEN_DOWN
+from azimuth.cluster.raft.messages import AppendEntries
+from tests.node.plain_world import PlainWorld
+from tests.node.sharded_world import SECOND, key_of, stop
+from tests.router.router_world import WorldRouter
+from tests.support.node_world import Client, Member, World, text, text_code
+
+pytestmark = pytest.mark.ci
+
+LIMIT_US = 10 * SECOND
+
+
+def started(kind: type[World] = World, shards: int = 1, users: tuple[str, ...] = ()) -> World:
+    world = kind(shards=shards)
+    for shard in world.topology.shards:
+        world.converge(shard.id)
+    if users:
+        set_users(world, *users)
+    return world
+
+
+def set_users(world: World, *names: str) -> None:
+    leader = world.primary().node
+    users = {name: User(name, "~* &* +@all") for name in names}
+    leader.user_log.propose(Access(leader.users.access.version + 1, users))
+    world.run(SECOND)
+
+
+def allow_stale_reads(world: World) -> None:
+    for member in world.members.values():
+        member.node.clients.take_parameters({READS_WHEN_DOWN: "yes"})
+
+
+def replica_of(world: World, shard: str = "0001") -> Member:
+    primary = world.primary(shard)
+    return next(it for it in world.members.values() if it.id.startswith(shard) and it is not primary)
+
+
+def connected(world: World, member: Member, *lines: str) -> Client:
+    client = world.client(member)
+    for line in lines:
+        assert not text_code(client.call(*line.split())), line
+    return client
+
+
+def outcome(client: Client, line: str) -> object:
+    """Send a command, and return its reply or the code of its error."""
+    reply = client.call(*line.split())
+    return text_code(reply) or reply
+
+
+def cut_off_shard(world: World, shard: str) -> None:
+    inside = [name for name in world.members if name.startswith(shard)]
+    world.cut |= {frozenset((a, b)) for a in inside for b in world.members if b not in inside}
+
+
+def cut_off_reader(world: World) -> tuple[Member, Client]:
+    """Cut a replica off after it has got the key `k`, and return it with one of its clients."""
+    replica = replica_of(world)
+    connected(world, world.primary(), "SET k old")
+    world.run(SECOND)
+    reader = connected(world, replica, "READONLY", "GET k")
+    world.isolate(replica.id)
+    return replica, reader
+
+
+def test_cut_off_replica_serves_reads_until_the_limit_and_again_after_it_reconnects():
+    world = started()
+    _, reader = cut_off_reader(world)
+    connected(world, world.primary(), "SET k new")
+    world.run(LIMIT_US // 2)
+    assert outcome(reader, "GET k") == b"old"
+    world.run(LIMIT_US // 2)
+    for line in ["GET k", "KEYS *", "DBSIZE", "SCAN 0", "EVAL_RO x 0"]:
+        assert outcome(reader, line) == "CLUSTERDOWN", line
+    assert "no contact with a primary" in text(reader.call("GET", "k"))
+    assert not text_code(reader.call("INFO")) and reader.call("PING") == b"PONG"
+    world.heal()
+    world.run(SECOND)
+    assert outcome(reader, "GET k") == b"new"
+
+
+def test_transaction_that_was_queued_in_time_is_not_executed_by_a_stale_replica():
+    world = started()
+    _, reader = cut_off_reader(world)
+    assert [outcome(reader, line) for line in ("MULTI", "GET k")] == [b"OK", b"QUEUED"]
+    world.run(LIMIT_US)
+    assert [outcome(reader, "EXEC") for _ in range(2)] == ["CLUSTERDOWN", "CLUSTERDOWN"]
+
+
+def test_replica_whose_log_lags_for_the_limit_redirects_its_readers():
+    world = started()
+    replica, reader = cut_off_reader(world)
+    world.heal()
+    deliver = world.deliver
+    world.deliver = lambda sender, to, message: (
+        (to == replica.id and isinstance(message, AppendEntries) and message.entries)
+        or deliver(sender, to, message)
+    )
+    connected(world, world.primary(), "SET k new")
+    world.run(LIMIT_US)
+    assert outcome(reader, "GET k") == "MOVED"
+
+
+def test_answer_that_was_delayed_does_not_extend_the_limit():
+    world = started()
+    replica, reader = cut_off_reader(world)
+    world.heal()
+    replica.node._authority.request("0001")
+    world.pause(replica.id)
+    world.run(LIMIT_US)
+    world.isolate(replica.id)
+    world.cut, cut = set(), world.cut
+    world.resume(replica.id)
+    world.run(0)
+    world.cut = cut
+    assert outcome(reader, "GET k") in ("CLUSTERDOWN", "MOVED")
+
+
+def test_parameter_allows_reads_without_a_limit():
+    world = started()
+    allow_stale_reads(world)
+    _, reader = cut_off_reader(world)
+    world.run(2 * LIMIT_US)
+    assert outcome(reader, "GET k") == b"old"
+
+
+def test_stale_replica_disconnects_the_clients_that_wait_for_changes():
+    world = started()
+    replica, reader = cut_off_reader(world)
+    subscriber = connected(world, replica, "SUBSCRIBE news")
+    caching = connected(world, replica, "HELLO 3", "READONLY", "CLIENT TRACKING ON", "GET k")
+    world.run(LIMIT_US + SECOND)
+    assert subscriber.closed and caching.closed and not reader.closed
+    assert [b"invalidate", None] in caching.replies
+    assert outcome(world.client(replica), "SUBSCRIBE news") == "CLUSTERDOWN"
+
+
+@pytest.mark.parametrize("kind", [World, PlainWorld])
+def test_cut_off_replica_stops_serving_a_deleted_user(kind):
+    world = started(kind, users=("app", "former"))
+    replica = replica_of(world)
+    former = connected(world, replica, "AUTH former any", "READONLY")
+    monitor = connected(world, replica, "AUTH former any", "MONITOR")
+    world.isolate(replica.id)
+    set_users(world, "app")
+    world.run(LIMIT_US)
+    for line in ["AUTH former any", "HELLO 3 AUTH former any"]:
+        assert outcome(world.client(replica), line) == "LOADING"
+    assert "its users and permissions may be outdated" in text(former.call("INFO"))
+    assert monitor.closed
+
+
+@pytest.mark.parametrize("shards", [2, 3])
+def test_cut_off_shard_stops_serving_a_deleted_user(shards):
+    world = started(shards=shards, users=("app", "former"))
+    key, members = key_of(world, "0002"), (world.primary("0002"), replica_of(world, "0002"))
+    app = connected(world, members[0], "AUTH app any")
+    formers = [connected(world, member, "AUTH former any", "READONLY", f"GET {key}") for member in members]
+    subscriber = connected(world, members[0], "AUTH former any", "SUBSCRIBE news")
+    cut_off_shard(world, "0002")
+    set_users(world, "app")
+    world.run(LIMIT_US)
+    assert [outcome(formers[0], f"{line} {key}") for line in ("INCR", "GET")] == ["CLUSTERDOWN"] * 2
+    assert outcome(formers[1], f"GET {key}") == "MOVED" and subscriber.closed
+    assert [outcome(world.client(member), "AUTH former any") for member in members] == ["LOADING"] * 2
+    world.heal()
+    assert outcome(app, f"INCR {key}") == 1 and formers[0].closed
+
+
+def test_restart_gives_a_cut_off_shard_no_further_time():
+    world = started(shards=2, users=("app", "former"))
+    cut_off_shard(world, "0002")
+    set_users(world, "app")
+    stop(world, "0002")
+    for node in world.topology.shard("0002").nodes:
+        world.start(node.id)
+    assert outcome(world.client(world.primary("0002")), "AUTH former any") == "LOADING"
+
+
+def test_router_serves_no_deleted_user_from_a_cut_off_shard():
+    world = started(shards=2, users=("app", "former"))
+    key, router = key_of(world, "0002"), WorldRouter(world, primary_wait_us=2 * SECOND)
+    former = router.client()
+    assert [outcome(former, line) for line in ("AUTH former any", f"INCR {key}")] == [b"OK", 1]
+    cut_off_shard(world, "0002")
+    set_users(world, "app")
+    world.run(LIMIT_US)
+    assert former.closed or outcome(former, f"INCR {key}") in ("CLUSTERDOWN", "REFUSED")
+    assert outcome(router.client(), "AUTH former any") in ("LOADING", "WRONGPASS")
+
+
+def test_parameter_does_not_let_a_cut_off_shard_accept_writes():
+    world = started(shards=2, users=("app",))
+    allow_stale_reads(world)
+    cut_off_shard(world, "0002")
+    world.run(LIMIT_US)
+    client, key = connected(world, world.primary("0002"), "AUTH app any"), key_of(world, "0002")
+    assert [outcome(client, f"{line} {key}") for line in ("INCR", "GET")] == ["CLUSTERDOWN", None]
+
+
+@pytest.mark.parametrize(("shards", "users"), [(3, ("app",)), (2, ())])
+def test_other_shards_outlast_the_first_if_they_are_a_majority_or_have_no_users(shards, users):
+    world = started(shards=shards, users=users)
+    key, logins = key_of(world, "0002"), ["AUTH app any"] * len(users)
+    stop(world, "0001")
+    world.run(2 * LIMIT_US)
+    connected(world, world.primary("0002"), *logins, f"SET {key} v")
+    connected(world, replica_of(world, "0002"), *logins, "READONLY", f"GET {key}")
+
+
+def test_failovers_and_slow_disks_make_no_node_stale():
+    world = started(shards=2, users=("app",))
+    world.slow_disks = {replica_of(world, "0002").id}
+    for shard in ["0001", "0002"]:
+        old = world.primary(shard)
+        world.crash(old.id)
+        for _ in range(120):
+            world.run(100_000)
+            running = [member.node for member in world.members.values() if member.alive]
+            assert all(node.staleness.expiry_us > world.now + LIMIT_US // 4 for node in running)
+        world.start(old.id)
+        world.run(SECOND)
