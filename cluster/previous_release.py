@@ -1,9 +1,11 @@
 """What nodes, routers and commands of release 0.7.0 need from this release. The next release deletes it.
 
 Release 0.7.0 has no version number, and turns off whatever a peer does not announce. So this release sends
-the constants below, and never reads them except to recognize 0.7.0. Two more things exist only for 0.7.0:
+the constants below, and never reads them except to recognize 0.7.0. More things exist only for 0.7.0:
 
 * the fields `MoveOffer.sends_commands` and `IntroduceRequest.is_committed`, which are always true;
+* relayed messages that are not `is_ordered` (node/messages/). They are sent once, and only the first shard
+  confirms them;
 * a forwarder's unbound connections (forwarder/states.py). A primary of 0.7.0 binds no connection while it has
   never received the handshake of one of its members.
 """

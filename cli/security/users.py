@@ -75,10 +75,14 @@ def carry_out(
 ) -> None:
     """Apply a change of users or ACLs and print the result. `message` is the success message, or a function
     that builds it from the new state. Exits with EXIT_PENDING if a node has not confirmed the change."""
-    changed = change_access(Launcher(directory), action, fields)
+    changed = change_access(
+        Launcher(directory), action, fields, lambda text: click.echo(f"azimuth: {text}", err=True)
+    )
     behind = ", ".join(changed.behind)
     if behind:
-        warning = "Until then, a node that is cut off still accepts the previous users and permissions"
+        warning = "Until then, a node that is cut off may still accept the previous users and permissions"
+        if changed.are_behind_stale:
+            warning = "Until then, they accept no login"
         click.echo(f"azimuth: {behind} will get the change after reconnecting. {warning}", err=True)
     if changed.refused:
         raise ConfigError(f"the change is stored, but {'; '.join(changed.refused)}")

@@ -226,12 +226,6 @@ class UpstreamBinding(Guarded):
         """Give C `count` keys for new streams. They are derived from `seed`, which must be secret and new."""
         append(self._openings.keys, hashlib.shake_256(seed).digest(count * lib.SESSION_KEY_BYTES))
 
-    @locked
-    def set_direct_delivery(self, number: int, is_direct: bool) -> None:
-        """Let C send the engine's next messages straight to the client, or else pass them to Python."""
-        if upstream := lib.upstream_find(self._front, number):
-            upstream.delivery = lib.DELIVERY_DIRECT if is_direct else lib.DELIVERY_PYTHON
-
     # -- batches of messages (cluster/front/forwarding/message_batches.py) -----------------------------------
 
     @locked

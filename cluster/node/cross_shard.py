@@ -1,7 +1,5 @@
-"""Handle committed effects that concern other shards: forward publications, and remove keys written to other
-shards' slots."""
+"""Handles the messages that other nodes pass to this one, and removes keys written to other shards' slots."""
 
-from collections import Counter, OrderedDict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import chain, islice
@@ -18,20 +16,15 @@ from azimuth.cluster.node.clients.lanes import Lanes
 from azimuth.cluster.node.context import NodeContext
 from azimuth.cluster.node.messages.confirmations import Confirmations
 from azimuth.cluster.node.part import Part
-from azimuth.cluster.node.publication_queue import PublicationQueue
 from azimuth.cluster.shard.cross_shard_writes import CrossShardWrites
-from azimuth.cluster.shard.publications import COPY, publications_in
-from azimuth.cluster.shard.replica_host import Serving
 from azimuth.cluster.shard.routing.gossip import Publication
 from azimuth.cluster.shard.routing.slots import key_slot
-from azimuth.cluster.shard.stream import decode_header
 from azimuth.cluster.shard.uncommitted import KeysOf
 from azimuth.cluster.slot_moves.effects import DELETING
 from azimuth.cluster.slot_moves.table import SlotState
 from azimuth.cluster.types import NodeId, Offset
 
 PATTERNS_PER_TURN_MAX: Final = 16  # matched in one iteration of the event loop
-RECEIVED_MAX: Final = 16_384  # messages of other nodes that are remembered, to recognize a duplicate
 
 
 class CrossShardEffects(Part):
@@ -51,40 +44,18 @@ class CrossShardEffects(Part):
         self._context = context
         self._sessions = sessions
         self._lanes = lanes
-        self.publications = PublicationQueue(context)
+        self.relay = confirmations.relay
         self._strays = CrossShardWrites(keys_of, self._is_ours, self._remove)
         self.awaiting_primary: set[object] = set()  # the requests whose PUBLISH this replica passes on
-        # Other shards' messages published on this engine
-        self._forwarded: Counter[tuple[bytes, bytes]] = Counter()
-        self._received: OrderedDict[tuple[NodeId, int], None] = OrderedDict()  # sender and number
-        self._start_term = 0  # an earlier process may have led the terms up to this one
-
-    def on_start(self) -> None:
-        self._start_term = self._context.raft.term
-
-    def on_serving_changed(self, serving: Serving) -> None:
-        if serving is not Serving.PRIMARY:  # a primary still commits the commands of lanes that it has lost
-            self._forwarded.clear()
 
     def on_lanes_lost(self) -> None:
         """Clear the record of the keys of other shards that scripts wrote here."""
         self._strays.forget()
 
     def on_committed(self, payload: bytes) -> None:
-        """Handle the committed commands in `payload` that affect other shards.
-
-        PUBLISH messages are forwarded to the other shards' primaries. If a Lua script wrote a key that
-        belongs to another shard, the local copy of that key is deleted.
-        """
-        context = self._context
-        if len(context.topology.shards) == 1:
-            return
-        self._strays.on_committed(payload)
-        for channel, message, may_be_copy in publications_in(payload):
-            # A message from another shard is not sent back. An old function may use that spelling too.
-            if not (may_be_copy and self._take_forwarded((channel, message))):
-                number = self._confirmations.track(decode_header(payload)[2])
-                self.publications.add(Publication(channel, message, number))
+        """Delete the keys of other shards that a Lua script has written in the committed `payload`."""
+        if len(self._context.topology.shards) > 1:
+            self._strays.on_committed(payload)
 
     # -- PUBLISH ---------------------------------------------------------------------------------------
 
@@ -147,44 +118,16 @@ class CrossShardEffects(Part):
     def on_publication(self, sender: NodeId, publication: Publication) -> None:
         """Run a PUBLISH that another node forwarded to this primary. The message then reaches the subscribers
         on all nodes of the shard."""
-        if not self._maybe_record_as_new(sender, publication):
-            return
-        serves = self._context.is_primary and self._context.replica.draining_to is None
-        forwarded = publication.channel, publication.message
-        if publication.is_from_replica:
+        positions = self._confirmations.positions
+        if not publication.is_from_replica:
+            positions.on_publication(sender, publication)
+        elif positions.maybe_record_as_new(sender, publication):
             answer = partial(self._confirmations.answer, sender, publication.number)
-            if serves:
-                self._lanes.execute((b"PUBLISH", *forwarded), lambda reply: answer(reply[:1] != b"-"))
+            if self._context.is_primary and self._context.replica.draining_to is None:
+                words = b"PUBLISH", publication.channel, publication.message
+                self._lanes.execute(words, lambda reply: answer(reply[:1] != b"-"))
             else:
                 answer(False)
-        elif serves:
-            self._forwarded[forwarded] += 1
-            self._lanes.execute((COPY, *forwarded), partial(self._on_published, sender, publication))
-
-    def _maybe_record_as_new(self, sender: NodeId, publication: Publication) -> bool:
-        """Record that a message has arrived. Returns False if it may have arrived before, in this process or
-        in an earlier one."""
-        key = sender, publication.number
-        if key in self._received or publication.term <= self._start_term:
-            return False
-        self._received[key] = None
-        if len(self._received) > RECEIVED_MAX:
-            self._received.popitem(last=False)
-        return True
-
-    def _on_published(self, sender: NodeId, publication: Publication, reply: bytes) -> None:
-        if reply[:1] == b"-":  # the engine is busy with a script, so no effect will follow
-            self._take_forwarded((publication.channel, publication.message))
-        else:
-            self._confirmations.confirm(sender, publication.number)
-
-    def _take_forwarded(self, forwarded: tuple[bytes, bytes]) -> bool:
-        """Return whether this (channel, message) pair was forwarded here by another node. Such a PUBLISH must
-        not be forwarded again, or it would loop. Also removes one record of the pair."""
-        count = self._forwarded.pop(forwarded, 0)
-        if count > 1:
-            self._forwarded[forwarded] = count - 1
-        return count > 0
 
     # -- scripts ---------------------------------------------------------------------------------------
 

@@ -17,7 +17,6 @@ _BEHIND: Final = "reference/security.md#nodes-that-are-behind"
 _CLOSED: Final = "reference/exactly-once.md#when-the-connection-is-closed"
 _NOT_EXECUTED: Final = "reference/exactly-once.md#when-the-command-was-not-executed"
 _REFUSED: Final = "reference/exactly-once.md#a-client-that-is-refused"
-_CLUSTER_SUBSCRIBERS: Final = "reference/messages.md#subscribers-of-a-node-in-cluster-mode"
 _RELAYED: Final = "reference/messages.md#several-shards"
 _PHASES: Final = "internals/simulator.md#phases-of-a-run"
 _STARTUP: Final = "internals/architecture.md#node-startup"
@@ -108,8 +107,7 @@ class Excuse(Enum):
     FAILED_LOGIN = _BEHIND, "A node that is behind has earlier users, so it may deny a valid login."
 
     # Published messages (checkers/pubsub.py and client.py).
-    CLUSTER_MESSAGE_MISSED = _CLUSTER_SUBSCRIBERS, "A subscriber in cluster mode can miss messages."
-    RELAYED_MESSAGE_LATE = _RELAYED, "Later messages can overtake a relayed message."
+    RELAYED_MESSAGE_LATE = _RELAYED, "A message of one shard can overtake a message of another."
     SUBSCRIBER_DISCONNECTED = (
         "reference/messages.md#when-a-subscriber-is-disconnected",
         "A forwarder disconnects a subscriber for which the log may lack a message.",
@@ -118,10 +116,6 @@ class Excuse(Enum):
     # The commands of one connection (invariants/ and forwarder_checks/).
     ABANDONED_WITHOUT_WAIT = _ABANDONED, "A command that has not had to wait is sent after the end of input."
     ABANDONED_UNNOTICED = _ABANDONED, "A command is sent if the forwarder has not read the end of input yet."
-    BROADCAST_LOG_COMPACTED = (
-        "reference/exactly-once.md#client-side-caches",
-        "With BCAST, only the changes that are still in the new primary's log are invalidated by name.",
-    )
     LATE_WRITE_IN_DOUBT = _IN_DOUBT, "A write that was answered INDOUBT may be committed after later ones."
     OVERTAKEN_IN_OUTAGE = (
         "internals/native-path.md#order-of-arrival",

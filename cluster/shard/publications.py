@@ -19,8 +19,8 @@ from azimuth.cluster.types import Offset
 
 COPY: Final = b"PUBLIsH"
 LOSS_CHANNEL: Final = b"azimuth.lost-message"  # a shard channel; see node/messages/confirmations.py
+RELAY_CHANNEL: Final = b"azimuth.relayed"  # a shard channel; see node/messages/relay_positions.py
 # Quick filters; values can match too
-_PUBLISH: Final = re.compile(rb"\*3\r\n\$7\r\n(?i:publish)\r\n")
 _OWN_PUBLISH: Final = re.compile(rb"\*3\r\n\$7\r\n(?!%b)(?i:publish)\r\n" % COPY)
 _ANY_PUBLISH: Final = re.compile(rb"\*3\r\n\$[78]\r\n(?i:s?publish)\r\n")
 
@@ -30,15 +30,7 @@ class LoggedMessage(NamedTuple):
     text: bytes
     is_sharded: bool  # of SPUBLISH
     end: Offset  # of its command in the effect stream
-
-
-def publications_in(payload: bytes) -> Iterator[tuple[bytes, bytes, bool]]:
-    """Yield the channel and message of each PUBLISH among the replicated commands in a log entry's
-    payload, and whether the command is spelled as a copy."""
-    if _PUBLISH.search(payload) is not None:
-        for command in commands_in(payload):
-            if len(command) == 3 and command[0].upper() == b"PUBLISH":
-                yield command[1], command[2], command[0] == COPY
+    is_copy: bool  # of another shard's message
 
 
 def has_own_publication(payload: bytes) -> bool:
@@ -55,4 +47,4 @@ def messages_in(payload: bytes) -> Iterator[LoggedMessage]:
     for command in commands_in(payload):
         end += len(b"*%d\r\n" % len(command)) + sum(len(str(len(word))) + len(word) + 5 for word in command)
         if len(command) == 3 and (name := command[0].upper()) in (b"PUBLISH", b"SPUBLISH"):
-            yield LoggedMessage(command[1], command[2], name == b"SPUBLISH", Offset(end))
+            yield LoggedMessage(command[1], command[2], name == b"SPUBLISH", Offset(end), command[0] == COPY)

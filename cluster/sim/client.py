@@ -35,7 +35,7 @@ from azimuth.cluster.scenario.workloads.pipelines import PIPELINE, needs_reconne
 from azimuth.cluster.scenario.workloads.users import PASSWORD, WRITER
 from azimuth.cluster.sim.cluster import UNEXPECTED_ERROR, SimCluster
 from azimuth.cluster.sim.faults.splitting import split_at_random
-from azimuth.cluster.sim.invariants.cluster_subscribers import check_messages
+from azimuth.cluster.sim.invariants.cluster_subscribers import check_committed, check_messages
 from azimuth.cluster.sim.invariants.pending_requests import writes_at
 from azimuth.cluster.sim.invariants.pipeline_waits import PipelineWait
 from azimuth.cluster.sim.invariants.settlement import IN_TRANSIT_US_MAX, SettlementCheck
@@ -453,6 +453,9 @@ class Listener(Connection):
 
     def write(self, data: bytes) -> None:
         replies = self._read_replies(data)
+        for reply in () if self.is_behind_forwarder else replies:
+            if isinstance(reply, list) and reply[0] in MESSAGES:
+                check_committed(self._sim, self.machine, self._pending.op, reply[-1])
         self.dead = self.dead or self.machine.id in self._sim.client_cut
         if self.dead or not self.open:
             return

@@ -3,7 +3,7 @@
 Replicas lag, so these reads have weaker guarantees than the history checkers require and are not part of the
 history. A replica must still return only committed data, and two reads on one connection must never go back
 in time, even if the engine was reloaded between them. To check that, the clients read values that only grow:
-counters, lists and sets.
+counters, lists and sets. A node that is cut off must stop answering (invariants/stale_nodes.py).
 """
 
 import random
@@ -16,6 +16,7 @@ from azimuth.cluster.scenario.workloads.base import Request, Workload
 from azimuth.cluster.scenario.workloads.history import STALE_READ, Op, Violation
 from azimuth.cluster.sim.client import Connection, Pending
 from azimuth.cluster.sim.cluster import SimCluster
+from azimuth.cluster.sim.invariants.stale_nodes import check_read
 from azimuth.cluster.sim.key_slots import tag_slot
 from azimuth.cluster.sim.machine.process import Machine
 
@@ -75,6 +76,7 @@ class ReplicaReader:
         """Check that a reply contains only committed values at the instant the node sends it."""
         if isinstance(reply, hiredis.ReplyError):
             return
+        check_read(self.sim, machine, pending.op)
         values = self.sim.workload_of(pending.op).values_shown(pending.op, reply)
         assert self.sim.safety is not None, "only Azimuth has readers of replicas"
         violation = self.sim.safety.on_shown(machine.shard, machine.id, values, ())
@@ -83,7 +85,10 @@ class ReplicaReader:
 
     def on_reply(self, pending: Pending, reply: object) -> None:
         pending.done = True
-        if not isinstance(reply, hiredis.ReplyError):
+        if isinstance(reply, hiredis.ReplyError):
+            is_refusal = str(reply).startswith("MOVED") or "may be outdated" in str(reply)
+            self.sim.trace.marks["replica_read_refused"] += is_refusal
+        else:
             key, size = pending.op.key, SIZES[pending.op.workload](reply)
             before = self._seen.get(key, 0)
             if size < before:

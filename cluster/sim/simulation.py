@@ -20,7 +20,7 @@ from itertools import compress, product
 from typing import Final
 
 from azimuth.cluster.node.data_directory.files import INCOMPLETE_PATH
-from azimuth.cluster.node.messages import confirmations
+from azimuth.cluster.node.messages import relay
 from azimuth.cluster.scenario.checkers import check_digests, check_history
 from azimuth.cluster.scenario.checkers.zone_session import check_zone_session
 from azimuth.cluster.scenario.excuses import Excuse
@@ -76,7 +76,7 @@ from azimuth.cluster.sim.subjects.azimuth import AzimuthNode, AzimuthSubject
 from azimuth.cluster.sim.waiting_client import WaitingClient
 from azimuth.cluster.types import NodeId, ShardId
 
-LOSS_REPORT_US = confirmations.TIMEOUT_US + 2_000_000  # with the slow ticks that send and repeat a report
+LOSS_REPORT_US = relay.TIMEOUT_US + 2_000_000  # with the slow ticks that send and repeat a report
 CONVERGE_US = 60_000_000
 READ_BACK_US = 30_000_000
 DIFFERENCE_POLL_US = 100_000
@@ -612,7 +612,7 @@ class Simulation(OperatedCluster):
             return [one for driver in self.drivers if (one := driver.client.lasting_listener) is not None]
 
         if listeners() and any(op.is_relayed for op in self.history):
-            self.go(LOSS_REPORT_US + 4 * self.config.raft.round_trip_us, lambda: not listeners())
+            self.go(LOSS_REPORT_US + 4000 * self.config.raft.election_timeout_max_ms, lambda: not listeners())
         for listener in listeners():
             listener.leave(is_final=True)
         if listeners():

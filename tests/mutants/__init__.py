@@ -34,6 +34,7 @@ MAINTENANCE_TESTS = "tests/sim/test_maintenance.py::"
 RARE_PATH_TESTS = "tests/sim/test_rare_paths.py::"
 ROUTER_TESTS = "tests/sim/test_routers.py::"
 SLOT_JOB_TESTS = "tests/sim/invariants/test_slot_jobs.py::"
+STALE_NODE_TESTS = "tests/sim/test_stale_nodes.py::"
 SUBSCRIBER_TESTS = "tests/sim/test_subscribers.py::"
 WRONG_CLOCK_TESTS = "tests/sim/test_wrong_clocks.py::"
 ZONE_READ_TESTS = "tests/sim/test_zone_reads.py::"
@@ -66,6 +67,7 @@ class Mutant:
                 RARE_PATH_TESTS,
                 ROUTER_TESTS,
                 SLOT_JOB_TESTS,
+                STALE_NODE_TESTS,
                 SUBSCRIBER_TESTS,
                 WRONG_CLOCK_TESTS,
                 ZONE_READ_TESTS,

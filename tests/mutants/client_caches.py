@@ -43,4 +43,18 @@ MUTANTS = (
         new="if is_quiet:",
         test=CACHES + "test_option_closes_a_tracking_connection_after_its_writes_are_answered",
     ),
+    Mutant(
+        why="the keys of a cluster client are not named",
+        file="cluster/front/session/tracking.py",
+        old="self.gets_invalidations and not self._client.farewell",
+        new="self.gets_invalidations and not (self._client.farewell or self._host.cluster_enabled)",
+        test="tests/node/test_cluster_caches.py::test_changed_key_is_named_after_the_tracking_was_lost",
+    ),
+    Mutant(
+        why="a client with BCAST stays connected although the log cannot name all changed keys",
+        file="cluster/forwarder/caches/broadcasts.py",
+        old="if position.follows_loss and INCOMPLETE in changes.keys:",
+        new="if False:",
+        test="tests/node/test_cluster_caches.py::test_connection_is_closed_if_the_log_cannot_name_the_keys",
+    ),
 )

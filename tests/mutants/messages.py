@@ -1,13 +1,14 @@
-"""Mutants of the delivery of published messages behind a forwarder."""
+"""Mutants of the delivery of published messages to subscribers and to other shards."""
 
 from dataclasses import replace
 
 from tests.mutants import SUBSCRIBER_TESTS, Mutant
 
 LANE, REPLAY = "cluster/node/messages/committed_lane.py", "cluster/node/messages/replay.py"
-SERVICE, CONFIRMATIONS = "cluster/node/messages/service.py", "cluster/node/messages/confirmations.py"
+SERVICE, RELAY = "cluster/node/messages/service.py", "cluster/node/messages/relay.py"
 SUBSCRIPTIONS, SUBSCRIBER = "cluster/front/session/pubsub.py", "cluster/front/session/subscriber.py"
-CROSS_SHARD = "cluster/node/cross_shard.py"
+POSITIONS = "cluster/node/messages/relay_positions.py"
+CLUSTER_TESTS = "tests/node/test_cluster_subscribers.py::"
 TESTS = "tests/router/test_subscribers.py::"
 PLAIN_RUN = SUBSCRIBER_TESTS + "test_subscribers_of_a_plain_cluster"
 SHARDED_RUN = SUBSCRIBER_TESTS + "test_subscribers_of_a_router_with_two_shards"
@@ -37,16 +38,16 @@ UNCOMMITTED = Mutant(
 )
 UNREPORTED = Mutant(
     why="subscribers stay connected although a message of another shard was lost",
-    file=CONFIRMATIONS,
-    old=".deadline_us <= now_us:",
-    new=".deadline_us <= 0:",
+    file=RELAY,
+    old="route.report, route.is_loss_certain = self._report_number,",
+    new="route.report, route.is_loss_certain = 0,",
     test=TESTS + "test_subscriber_that_is_away_learns_of_a_lost_message_from_the_log",
 )
 DUPLICATE = Mutant(
     why="a relayed message that the network has duplicated is published twice",
-    file=CROSS_SHARD,
-    old="if key in self._received or publication.term",
-    new="if publication.term",
+    file=POSITIONS,
+    old="if position is not None and number <= position:",
+    new="if False:",
     test=TESTS + "test_message_that_the_network_duplicates_arrives_once",
 )
 
@@ -102,24 +103,42 @@ MUTANTS = (
     ),
     Mutant(
         why="a new primary ignores the unconfirmed messages of its predecessor",
-        file=CONFIRMATIONS,
-        old="self._inherited = self.track(self._published_end)",
+        file=RELAY,
+        old="self._unrouted.extend(entry for entry in self._kept if entry.end > self._forgotten_end)",
         new="pass",
-        test=TESTS + "test_subscriber_is_closed_once_if_a_message_of_another_shard_is_lost[crashed primary]",
+        test=CLUSTER_TESTS + "test_message_that_the_network_has_lost_is_sent_again_after_a_failover",
     ),
     Mutant(
         why="a restarted primary publishes a relayed message again",
-        file=CROSS_SHARD,
-        old=" or publication.term <= self._start_term:",
-        new=":",
-        test=TESTS + "test_duplicate_that_reaches_a_restarted_primary_is_ignored",
+        file=POSITIONS,
+        old="self._committed[shard] = number",
+        new="pass",
+        test=CLUSTER_TESTS + "test_message_whose_confirmation_was_lost_is_not_published_again",
     ),
     Mutant(
-        why="a primary that has lost its lanes sends a relayed message back",
-        file=CROSS_SHARD,
-        old="self._strays.forget()",
-        new="self._strays.forget(), self._forwarded.clear()",
-        test=TESTS + "test_copy_is_not_relayed_back_by_a_primary_that_has_lost_its_lanes",
+        why="a relayed message overtakes an earlier one that the network has lost",
+        file=POSITIONS,
+        old="if publication.previous > (position or 0):",
+        new="if False:",
+        test=CLUSTER_TESTS + "test_later_message_waits_for_one_that_the_network_has_lost",
+    ),
+    Mutant(
+        why="the subscribers of a replica stay connected although a message of another shard was lost",
+        file=SERVICE,
+        old="if self._lanes and not self._context.is_primary else ():",
+        new="if False else ():",
+        test=CLUSTER_TESTS
+        + "test_subscribers_of_all_nodes_of_a_shard_are_disconnected_before_they_miss_a_message",
+    ),
+    replace(
+        UNCOMMITTED,
+        why="a cluster client gets a message before its commit",
+        test=SUBSCRIBER_TESTS + "test_subscribers_of_cluster_clients",
+    ),
+    replace(
+        NO_REPLAY,
+        why="a cluster client misses the messages that were published while its node changed its role",
+        test=SUBSCRIBER_TESTS + "test_subscribers_of_cluster_clients",
     ),
     Mutant(
         why="the suspected loss of a relayed message is not logged for a subscriber",

@@ -39,7 +39,6 @@ TWINS = {
 # The constants of Python that only share their name with one of C.
 UNRELATED = {
     "migration.applier:LARGE_BATCH_BYTES",
-    "node.publication_queue:WAITING_BYTES_MAX",
     "node.script_replication:BATCH_BYTES_MAX",
     "router.merged_replies:DIGEST_BYTES",
     "slot_moves.source:HOLD_US",

@@ -50,7 +50,7 @@ def test_messages_reach_the_subscribers_of_all_nodes(pushed_by_python, make_worl
     assert [texts(client) for client in by_name] == [[b"1", b"3"]] * 3
     assert [texts(client) for client in by_slot] == [[b"2"]] * 3
     assert fallbacks(primary) == before
-    assert bool(pushed_by_python) == world.plain, "without the log, C returns batches to Python"
+    assert pushed_by_python, "without the log, C returns batches to Python"
 
 
 def test_publish_is_answered_and_reaches_other_shards_only_once_committed() -> None:
@@ -67,7 +67,7 @@ def test_publish_is_answered_and_reaches_other_shards_only_once_committed() -> N
         world.resume(member.id)
     world.run(200_000)
     assert publisher.replies == [0] * 200 and fallbacks(primary) == {}
-    assert sorted(map(int, texts(subscriber))) == list(range(200)), "this network reorders messages"
+    assert list(map(int, texts(subscriber))) == list(range(200)), "although this network reorders messages"
 
 
 def test_spublish_for_another_shard_is_redirected() -> None:
@@ -146,13 +146,15 @@ def test_first_message_follows_the_confirmation(monkeypatch) -> None:
 
 
 def test_large_message_for_many_subscribers_needs_far_less_than_a_copy_for_each() -> None:
+    """They subscribe at a replica. A primary needs the log in C for this, which this world lacks."""
     world, message = NativeWorld(), bytes(range(250)) * 2000
     primary = world.primary()
-    subscribers = [subscribe(world, primary, "SUBSCRIBE news") for _ in range(60)]
-    budget = primary.node.clients.memory_budget
+    member = world.followers("0001")[0]
+    subscribers = [subscribe(world, member, "SUBSCRIBE news") for _ in range(60)]
+    budget = member.node.clients.memory_budget
     budget.bytes_max = 16 * len(message)
     world.run(1_100_000)
-    assert world.client(primary).call("PUBLISH", "news", message) == 60
+    assert world.client(primary).call("PUBLISH", "news", message) == 0
     world.run_until(lambda: budget.evicted or all(client.replies for client in subscribers))
     assert not budget.evicted and all(texts(client) == [message] for client in subscribers)
 

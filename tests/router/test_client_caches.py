@@ -250,7 +250,7 @@ def test_full_table_is_searched_once_for_the_keys_of_many_clients():
     assert all(500 < table.bytes_of(client) < 1500 for client in clients)
 
 
-def test_newest_changes_are_named_if_there_are_too_many(monkeypatch):
+def test_newest_changes_are_named_and_the_client_is_closed_if_there_are_too_many(monkeypatch):
     monkeypatch.setattr(key_search, "FOUND_BYTES_MAX", 100)
     setup = Forwarding(PLAIN, monkeypatch)
     client = tracking_client(setup, *BCAST)
@@ -258,6 +258,19 @@ def test_newest_changes_are_named_if_there_are_too_many(monkeypatch):
         lose_invalidations(setup, f"{{k}}{number}")
     setup.fail_over()
     assert named(client) == ["{k}9", "{k}8", "{k}7"]
+    setup.world.run_until(lambda: client.closed)
+
+
+@pytest.mark.parametrize("kind", [PLAIN, SHARDED])
+@both_modes
+def test_router_that_reaches_no_node_does_not_leave_a_cache_stale(kind, options, monkeypatch):
+    setup = Forwarding(kind, monkeypatch)
+    client = tracking_client(setup, *options)
+    client.call("GET", setup.key)
+    for member in setup.world.members:
+        setup.world.pause(member)
+    setup.world.run(15 * SECOND)
+    assert client.closed if options else setup.key in named(client)
 
 
 def test_keys_that_a_newer_engine_has_logged_in_its_own_form_are_named(monkeypatch):

@@ -8,7 +8,7 @@ from azimuth.cluster.front.protocol.resp import ParserLimits
 from azimuth.cluster.front.session.outage_wait import REPLY_WAIT_US
 from azimuth.cluster.router import merged_replies
 from azimuth.cluster.shard.ledger import RECORDED_REPLY_BYTES_MAX, REPLY_LOST
-from azimuth.cluster.shard.publications import COPY, publications_in
+from azimuth.cluster.shard.publications import COPY, messages_in
 from azimuth.cluster.sim.model.engine import ModelEngine
 from tests.node.sharded_world import key_of
 from tests.router.forwarders import FOLLOWERS, PATHS, ROUTERS, Forwarding, every_forwarder, every_router
@@ -300,4 +300,4 @@ def test_clients_message_is_never_logged_as_a_relayed_copy(kind, monkeypatch):
     assert setup.client().pipeline(publish, ("MULTI",), publish, ("EXEC",))[-1] == [0]
     raft = setup.world.primary().node.raft
     entries = raft.entries(raft.first_index, raft.last_index, 1 << 20)
-    assert [is_copy for one in entries for _, _, is_copy in publications_in(one.payload)] == [False, False]
+    assert [message.is_copy for one in entries for message in messages_in(one.payload)] == [False, False]

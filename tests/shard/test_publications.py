@@ -2,7 +2,7 @@
 
 from itertools import accumulate
 
-from azimuth.cluster.shard.publications import COPY, has_own_publication, messages_in, publications_in
+from azimuth.cluster.shard.publications import COPY, has_own_publication, messages_in
 from azimuth.cluster.shard.stream import encode_effects
 from azimuth.cluster.sim.model.parser import pack
 from azimuth.cluster.types import Offset
@@ -13,18 +13,22 @@ def entry(*commands: list[bytes]) -> bytes:
 
 
 def test_publish_is_found_anywhere_in_an_entry() -> None:
-    found = publications_in(
+    found = messages_in(
         entry(
             [b"SELECT", b"0"], [b"MULTI"], [b"publish", b"a", b"1"], [b"EXEC"], [b"SET", b"k", b"x" * 40_000],
             [b"PUBLISH", b"b", b""], [COPY, b"c", b"3"],
         )
     )  # fmt: skip
-    assert list(found) == [(b"a", b"1", False), (b"b", b"", False), (b"c", b"3", True)]
+    assert [(one.channel, one.text, one.is_copy) for one in found] == [
+        (b"a", b"1", False),
+        (b"b", b"", False),
+        (b"c", b"3", True),
+    ]
 
 
 def test_value_that_looks_like_a_publish_is_ignored() -> None:
     disguised = pack([b"PUBLISH", b"secret", b"forged"])
-    assert list(publications_in(entry([b"SET", b"k", disguised], [b"SPUBLISH", b"c", b"m"]))) == []
+    assert list(messages_in(entry([b"SET", b"k", disguised]))) == []
 
 
 def test_each_message_has_the_offset_at_which_its_command_ends() -> None:

@@ -18,7 +18,6 @@ from azimuth.cluster.scenario.workloads.history import Op
 from azimuth.cluster.shard.routing.slots import key_slot
 from azimuth.cluster.sim.archive.checker import RestoreChecker
 from azimuth.cluster.sim.archive.history import Execution, Write
-from azimuth.cluster.sim.forwarder_checks.caches import BroadcastCacheCheck
 from azimuth.cluster.sim.invariants.abandoned_commands import ABANDONED
 from azimuth.cluster.sim.invariants.pipeline_waits import PipelineWait
 from azimuth.cluster.sim.invariants.settlement import UNSETTLED
@@ -212,16 +211,6 @@ def test_abandoned_write_that_has_not_waited_for_long_may_only_be_sent_for_the_f
     sim.go(100 * MS)
     abandoned.on_forwarded(follower, leader, write)
     assert [violation.kind for violation in sim.violations] == [ABANDONED] * (not has_reason)
-
-
-@both
-def test_incomplete_search_excuses_only_a_stale_key_whose_write_is_compacted(has_reason):
-    stage = booted(plain_stage(router=True))
-    sim, cache = stage.sim, BroadcastCacheCheck(stage.sim, 0, stage.sim.router)
-    sim.trace.marks["invalidations_incomplete"] += 1
-    sim.safety.shards[SHARD].compacted = 10
-    cache._writer.changed["k"] = SHARD, 10 if has_reason else 11
-    assert cache.is_excused("k") == has_reason
 
 
 # -- clients -----------------------------------------------------------------------------------------------

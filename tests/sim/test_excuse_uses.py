@@ -244,9 +244,6 @@ DIRECTED_RUNS = {
     Excuse.EXPIRY_CLOCK_SKEW: lambda seed: run_seed(
         seed, scenario=load(SCENARIOS / "incident_clock_steps.toml")
     ),
-    Excuse.CLUSTER_MESSAGE_MISSED: directed(
-        *at("engine_kill", 300, 600, pick=0.9), *at("transfer", 200, 400), workloads=work("message", 6, 200.0)
-    ),
     Excuse.RELAYED_MESSAGE_LATE: directed(
         *at("slow", 0, pick=0.3, lasts_ms=900, amount=0.2),
         workloads=work("register", 1, 5.0) + work("broadcast", 3, 100.0, depth=4),
@@ -264,15 +261,6 @@ DIRECTED_RUNS = {
         forwarder_checks=("abandoned_late",) * 8,
         split_percent=90.0,
         turn_us=2 * MS,
-        **PLAIN_ROUTER,
-    ),
-    Excuse.BROADCAST_LOG_COMPACTED: directed(
-        *at("late_replies", 200, pick=LEADER, lasts_ms=700),
-        *at("reset_links", 850),
-        forwarder_checks=("broadcast_cache",),
-        workloads=work("register", 3, 200.0, depth=64, sizes=ValueSizes((500,))),
-        snapshot_bytes=400,
-        segment_bytes=4 << 10,
         **PLAIN_ROUTER,
     ),
     Excuse.LATE_WRITE_IN_DOUBT: directed(

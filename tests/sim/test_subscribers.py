@@ -1,5 +1,5 @@
-"""Runs in which subscribers behind a forwarder stay through failovers. tests/mutants/messages.py has the bugs
-that each must find."""
+"""Runs in which subscribers stay through failovers. tests/mutants/messages.py has the bugs that each must
+find."""
 
 from contextlib import suppress
 from dataclasses import replace
@@ -9,7 +9,7 @@ import pytest
 from azimuth.cluster import native
 from azimuth.cluster.front.session.pubsub import Subscriptions
 from azimuth.cluster.node.clients.availability import Availability
-from azimuth.cluster.node.messages.confirmations import Confirmations
+from azimuth.cluster.node.messages.relay import Relay
 from azimuth.cluster.node.messages.service import MessageService
 from azimuth.cluster.scenario.workloads.base import Request
 from azimuth.cluster.scenario.workloads.kinds import LISTEN
@@ -78,10 +78,36 @@ def test_messages_bypass_python_and_reach_a_forwarder_once_for_several_subscribe
     assert sum(in_python) < delivered / 10 and outcome.marks["messages_shared"] > delivered / 20
 
 
+@pytest.mark.parametrize("seed", [1, 2, 3])
+def test_subscribers_of_cluster_clients(seed):
+    faults = tuple(
+        PlannedFault(300_000 + 400_000 * at, kind, 0.6, 400_000, 0.5)
+        for at, kind in enumerate(("transfer", "isolate", "transfer"))
+    )
+    workloads = (
+        WorkloadConfig("counter", 2, 10.0, keys=1),
+        WorkloadConfig("broadcast", 4, 100.0, keys=1, depth=4),
+    )
+    sim = Simulation(
+        SimConfig(
+            seed, shards=2, duration_us=1_600_000, sync_max_us=10_000, workloads=workloads, faults=faults
+        )
+    )
+    outcome = sim.run()
+    assert outcome.violations == [] and outcome.marks["cluster_subscriber_checked"]
+    assert sim.safety.loss_reports.relayed.copies
+
+
 def test_subscribers_of_a_router_with_two_shards():
-    seeds = range(2, 22, 2)  # in an even seed, some messages are published on the other shard
-    runs = (run(seed, ("kill", "kill"), shards=2, router=True, drop_percent=15.0) for seed in seeds)
-    assert any(op.unsubscribed_us is None for ops in runs for op in ops), "a relayed message was lost"
+    """In an even seed, some messages are published on the other shard, which is cut off for too long."""
+    faults = (PlannedFault(300_000, "isolate_shard", 0.0, 4_000_000),)
+    workloads = (
+        WorkloadConfig("counter", 2, 2.0, keys=1),
+        WorkloadConfig("broadcast", 3, 10.0, keys=1, depth=4),
+    )
+    config = SimConfig(2, shards=2, router=True, duration_us=5_000_000, workloads=workloads, faults=faults)
+    outcome = Simulation(config).run()
+    assert outcome.violations == [] and outcome.marks["subscriber_disconnected"]
 
 
 @pytest.mark.nightly
@@ -142,7 +168,7 @@ def is_reported_after_a_reset(stage):
 
 
 def test_relayed_messages_that_were_confirmed_are_no_cause(monkeypatch):
-    monkeypatch.setattr(Confirmations, "_on_confirmed", lambda self, numbers: None)
+    monkeypatch.setattr(Relay, "on_confirmed", lambda self, shard, numbers: None)
     with pytest.raises(AssertionError, match="although the log has all its messages"):
         run(2, ("lull",), shards=2, router=True)
 

@@ -1,5 +1,5 @@
 """Passes the events of clients with CLIENT TRACKING to the parts that invalidate their keys by name, and
-closes their connections if the operator has asked for that."""
+closes their connections if the names are incomplete, or if the operator has asked for that."""
 
 from collections.abc import Iterable, Mapping
 from functools import partial
@@ -42,18 +42,16 @@ class CacheGuard:
         self._sessions = sessions
         self._closes_connections = lost_tracking == "close"
         self._read_keys = ReadKeys(lambda: budget.bytes_max // READ_KEYS_SHARE)
-        self._broadcasts = None if forwarder is None else Broadcasts(forwarder, own_log)
+        self._broadcasts = Broadcasts(forwarder, own_log, self._close_soon)
         self._closing: set[Session] = set()
 
     def sweep(self, session: Session) -> None:
         """Advance the positions of a client with BCAST. The caller must call this once a second."""
-        if self._broadcasts is not None:
-            self._broadcasts.advance(session)
+        self._broadcasts.sweep(session)
 
     def forget(self, session: Session) -> None:
         self._read_keys.forget(session)
-        if self._broadcasts is not None:
-            self._broadcasts.forget(session)
+        self._broadcasts.forget(session)
 
     def _own_session(self, client: Client) -> Session | None:
         return None if client.closed or client.farewell else self._sessions.get(client.id)
@@ -69,7 +67,7 @@ class CacheGuard:
             return
         if not session.tracking.gets_invalidations:
             self.forget(session)
-        elif session.tracking.is_broadcast and self._broadcasts is not None:
+        elif session.tracking.is_broadcast:
             self._broadcasts.add(session)
 
     def on_read(self, client: Client, keys: Iterable[bytes]) -> None:
@@ -84,14 +82,24 @@ class CacheGuard:
         if (session := self._own_session(client)) is None:
             return
         self._read_keys.invalidate(session)
-        if self._broadcasts is not None and session.tracking.is_broadcast:
+        if session.tracking.is_broadcast:
             self._broadcasts.on_gap(session)
             self._host.call_soon(partial(call_for, session, self._broadcasts.advance, session))
-        if self._closes_connections and session not in self._closing:
-            self._closing.add(session)
-            self._close_later(session, self._host.now_us())
+        if self._closes_connections:
+            self._close_soon(session)
+
+    def on_tracking_lost(self, client: Client) -> None:
+        if (session := self._own_session(client)) is not None:
+            self._broadcasts.on_loss(session)
+            if session.tracking.has_unnamed_keys:
+                self._close_soon(session)
 
     # -- closing -------------------------------------------------------------------------------------------
+
+    def _close_soon(self, session: Session) -> None:
+        if session not in self._closing:
+            self._closing.add(session)
+            self._close_later(session, self._host.now_us())
 
     def _close_later(self, session: Session, since_us: int) -> None:
         session.lanes.postpone_move()  # the commands of the native path are not visible here

@@ -1,4 +1,4 @@
-"""The keys that a forwarder's clients with CLIENT TRACKING may have cached.
+"""The keys that the clients with CLIENT TRACKING may have cached.
 
 The table is limited like the engine's own: when it is full, keys are invalidated although they have not
 changed. So a client never has a cached key that the table lacks.
@@ -28,7 +28,7 @@ class _Keys:
 
 
 class ReadKeys:
-    """The table of all clients of one forwarder."""
+    """The table of all clients of one node or router."""
 
     def __init__(self, bytes_max: Callable[[], int]) -> None:
         self._bytes_max = bytes_max

@@ -1,6 +1,6 @@
 """Subscriptions that can be resumed: their request, and the batches in which their messages arrive.
 
-A primary sends such a subscriber only what is committed, in batches. Each batch has a position in the shard's
+A node sends a subscriber only what is committed, in batches. Each batch has a position in the shard's
 log, and the subscriber has then received exactly the messages before that position. So any later primary can
 continue from there (node/messages/). docs/reference/protocol.md describes the encoding.
 
@@ -91,6 +91,7 @@ class BatchReceiver(NamedTuple):
     """A subscriber that gets batches from its own node."""
 
     is_forwarder: bool  # its client gets whole batches
+    filters_messages: Callable[[], bool]  # whether all messages must pass through `on_batch` now
     on_batch: Callable[[Batch], None]
     on_growth: Callable[[int], None]  # this many more bytes wait for the subscriber
     on_closed: Callable[[], None]  # the subscriptions can be resumed on another connection
@@ -117,7 +118,7 @@ class BatchLane(Lane, Protocol):
 
 
 class BatchSource(Protocol):
-    """A primary's service for subscriptions that can be resumed (node/messages/service.py)."""
+    """A node's service for subscriptions that can be resumed (node/messages/service.py)."""
 
     def open(
         self,
@@ -127,6 +128,6 @@ class BatchSource(Protocol):
         protocol: int,
         receiver: BatchReceiver,
     ) -> BatchLane:
-        """Subscribe as `user` at the `engine` of this node, which must be the primary. No callback is called
+        """Subscribe as `user` at the `engine` of this node, which must be serving. No callback is called
         before this method returns."""
         ...

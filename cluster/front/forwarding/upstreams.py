@@ -136,11 +136,6 @@ class Upstream:
         if not self.is_closed:
             self._core.supply_replies(self.number, replies)
 
-    def set_direct_delivery(self, is_direct: bool) -> None:
-        """Let C send the engine's next messages straight to the client, or else pass them to Python."""
-        if not self.is_closed:
-            self._core.set_direct_delivery(self.number, is_direct)
-
     def unpack_batches(self, position: bytes) -> None:
         """Let C deliver the batches that hold only messages. The caller must call this while it handles the
         batch at `position`, and again for each later batch that it gets."""

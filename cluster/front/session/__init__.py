@@ -22,7 +22,7 @@ are in its record (front/clients/connection_record.py).
 | `Sender`, `Preflight` | single commands for the engine or the leader, and the checks that precede them |
 | `NodeCommands` | the commands that the node answers |
 | `TransactionCommands` | the open `Transaction` |
-| `Dispatcher` | the choice among these handlers, and rejected commands |
+| `Dispatcher` | the choice among these handlers, and rejected commands, also those of stale_commands.py |
 | `ClientOrder` | without the native path, the marks of the commands that are not sent yet |
 | `NativeLink` | the client's state on the native path |
 

@@ -39,7 +39,7 @@ from azimuth.cluster.front.session.script_loader import ScriptLoader
 from azimuth.cluster.front.session.slow_log import SlowClients
 from azimuth.cluster.front.settlement.protocol import Query
 from azimuth.cluster.slot_moves.foreign_keys import HiddenSlots
-from azimuth.cluster.types import NullLog, Slot
+from azimuth.cluster.types import NullLog, ShardId, Slot
 
 
 class Route(Enum):
@@ -444,6 +444,10 @@ class Settlement(Protocol):
 class ChangeSource(Protocol):
     """The node's search for changed keys in its log (node/clients/key_search.py)."""
 
+    def position(self) -> tuple[ShardId, int]:
+        """Return the node's shard, and a log index that its engine has applied."""
+        ...
+
     def find(
         self,
         lane: ClientLane,
@@ -478,6 +482,10 @@ class CacheObserver(Protocol):
 
     def on_all_invalidated(self, client: Client) -> None:
         """Handle a null invalidation that has been passed to the client."""
+        ...
+
+    def on_tracking_lost(self, client: Client) -> None:
+        """Handle that the last null invalidation stands for lost ones, and not for a flush."""
         ...
 
 

@@ -1,13 +1,10 @@
 """A client's subscriptions, and the dedicated connection on which its messages arrive.
 
 The engine implements pub/sub, including shard channels and channel permissions. This module records the
-subscriptions, so that they can be renewed on another connection. There are two kinds of subscriber:
+subscriptions, so that they can be renewed on another connection.
 
-* A client of a router or of a plain cluster cannot see a failover. So it gets messages only after their
-  commit, and its subscriptions are resumed from their position in the log (message_batches.py). If that is
-  impossible, they are refused, and the client is disconnected.
-* A client of a node in cluster mode gets messages straight from that node's engine. It misses those that are
-  published while its subscriptions are renewed. Redis Cluster guarantees no more than that.
+A subscriber gets messages only after their commit, and its subscriptions are resumed from their position in
+the log (message_batches.py). If that is impossible, they are refused, and the client is disconnected.
 
 In RESP2 a subscribed client may run few other commands, and confirmations are ordinary replies. In RESP3
 confirmations and messages are pushes, between the replies to other commands.
@@ -54,8 +51,8 @@ class SubscriptionOwner(Protocol):
     """The receiver of a client's messages and confirmations (front/session/subscriber.py)."""
 
     @property
-    def needs_positions(self) -> bool:
-        """Whether the client must get every message, or else be disconnected."""
+    def is_cluster_client(self) -> bool:
+        """Whether the client sees the shards, and is connected to this node itself."""
         ...
 
     @property
@@ -118,7 +115,7 @@ class Subscriptions:
         # Commands held until AUTH is answered; None: no AUTH is pending
         self._held: list[bytes] | None = None
         # The slots whose notifications are dropped now, and after each unanswered fence. The list is empty
-        # if the client gets no notifications straight from the engine.
+        # unless a cluster client may get notifications.
         self._hidden: list[frozenset[Slot]] = []
         self.is_paused = False  # the owner must call `unpause` (message_batches.py)
         self.lost = False  # the connection is gone, and the subscriptions must be renewed
@@ -166,8 +163,8 @@ class Subscriptions:
     def prepare_filter(self, args: Sequence[bytes]) -> None:
         """Start to drop notifications about foreign keys, if the command `args` may subscribe to them."""
         names = ((), args[1:]) if args[0].lower() == b"psubscribe" else (args[1:], ())
-        if not (self._hidden or self._owner.needs_positions) and covers_notifications(*names):
-            self._set_hidden([self._owner.foreign_slots])
+        if not self._hidden and self._owner.is_cluster_client and covers_notifications(*names):
+            self._hidden = [self._owner.foreign_slots]
 
     def send_fence(self) -> None:
         """Apply the owner's foreign slots to the notifications that the engine sends from now on."""
@@ -180,10 +177,9 @@ class Subscriptions:
         """Whether the reply to a fence is outstanding."""
         return len(self._hidden) > 1 and self._lane is not None
 
-    def _set_hidden(self, hidden: list[frozenset[Slot]]) -> None:
-        self._hidden = hidden
-        if isinstance(self._lane, Upstream):
-            self._lane.set_direct_delivery(not hidden[0])
+    def filters_messages(self) -> bool:
+        """Return whether some notifications must be dropped, now or after a fence."""
+        return any(self._hidden) or len(self._hidden) > 1
 
     def lose(self) -> None:
         """Close the pub/sub connection because the engine is unavailable. Any subscriptions are marked to be
@@ -196,7 +192,7 @@ class Subscriptions:
         Valkey does. `is_gone` returns whether a channel has moved. The engine connection is reopened for the
         remaining subscriptions."""
         gone = [name for name in self._names[2] if is_gone(name)]
-        if gone and self._owner.needs_positions:
+        if gone and not self._owner.is_cluster_client:
             self.refuse()
             return
         for name in gone:
@@ -234,14 +230,8 @@ class Subscriptions:
         self._protocol = protocol
         self._splitter = ReplySplitter()
         self._own_replies_due, self._held = 0, None
-        if not self._owner.needs_positions:
-            self._open(engine, user)
-            if self._hidden:
-                self._set_hidden([self._owner.foreign_slots])
-            for command, names in zip(SUBSCRIBING, self._names, strict=True):
-                for name in names:
-                    self._send_own(encode_command([command, name]))
-            return
+        if self._hidden:
+            self._hidden = [self._owner.foreign_slots]
         resumption = self._resumption._replace(waited_us=self._owner.waited_us)
         self.is_paused = resumption.waited_us > 0
         self._lane = self._own_node_lane = self._owner.open_at_own_node(engine, resumption, user, protocol)
@@ -293,12 +283,20 @@ class Subscriptions:
             if kind in _KINDS:
                 self._note(kind, item)
                 self._owner.on_reply(item)
+            elif self.has_fence and item.startswith(FENCE_REPLY):
+                del self._hidden[0]
             elif kind is None:  # an error
                 self._owner.on_reply(item)
-            else:
-                self._owner.on_messages(item)
+            elif shown := self._without_hidden(item):
+                self._owner.on_messages(shown)
         self._owner.on_batch(batch)
         self._owner.on_idle()
+
+    def _without_hidden(self, messages: bytes) -> bytes:
+        if not (self._hidden and self._hidden[0]):
+            return messages
+        each = ReplySplitter().feed(messages)
+        return b"".join(one for one in each if not is_notification_about(self._hidden[0], one))
 
     def _on_error(self, error: bytes) -> None:
         """Handle the refusal of a subscribe or unsubscribe command, outside a batch."""
@@ -317,10 +315,7 @@ class Subscriptions:
             if kind == BATCH:
                 self.on_batch(decode_batch(reply))
             elif kind is not None and kind not in _KINDS:
-                if not (self._hidden and self._hidden[0] and is_notification_about(self._hidden[0], reply)):
-                    self._owner.on_messages(reply)
-            elif self.has_fence and reply.startswith(FENCE_REPLY):
-                self._set_hidden(self._hidden[1:])
+                self._owner.on_messages(reply)
             elif self._own_replies_due:
                 self._on_own_reply(reply)
             elif kind is None:

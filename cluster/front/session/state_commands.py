@@ -11,7 +11,7 @@ session must not run the later commands in the old state:
 | a queued command | EXEC is aborted |
 | SELECT | is answered without the engine if the user's permission is known; otherwise as below |
 | `STATE_COMMANDS`, or an EXEC with one | the commands behind it are refused, and the connection is closed |
-| SUBSCRIBE and its variants | the same, except after MOVED or REFUSED, or BUSY in cluster mode |
+| SUBSCRIBE and its variants | the same, except after MOVED or REFUSED |
 """
 
 from collections.abc import Sequence

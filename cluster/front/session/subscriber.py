@@ -128,7 +128,7 @@ class Subscriber:
         until_us, self._retry_until_us = self._retry_until_us or self._host.now_us() + RETRY_US, None
         slot = spec.slot(command.args)
         route = self._host.route(slot, write=False, readonly=slot is not None)  # a replica serves both kinds
-        if route is not Route.WAIT and self.is_reconnecting and self.needs_positions:
+        if route is not Route.WAIT and self.is_reconnecting:
             assert self.subscriptions is not None
             self.subscriptions.renew(*self._host.engine_for_link(self._client), self._client.protocol)
             if self._pipeline.stall is Stall.CLOSING:
@@ -148,7 +148,7 @@ class Subscriber:
             self._is_delayed = False
             self._replies.add(Effect.READ)
             self._replies.lane = None  # no lane carries this reply
-            if not (self.needs_positions and _can_be_pipelined(command)):
+            if not _can_be_pipelined(command):
                 self._pipeline.stall_until_drained()
         self._retry_until_us = until_us
 
@@ -248,8 +248,8 @@ class Subscriber:
     # -- SubscriptionOwner ---------------------------------------------------------------------------------
 
     @property
-    def needs_positions(self) -> bool:
-        return self._is_forwarder or not self._host.cluster_enabled
+    def is_cluster_client(self) -> bool:
+        return self._host.cluster_enabled and not self._is_forwarder
 
     @property
     def foreign_slots(self) -> frozenset[Slot]:
@@ -273,6 +273,7 @@ class Subscriber:
         assert subscriptions is not None
         receiver = BatchReceiver(
             is_forwarder=self._is_forwarder,
+            filters_messages=subscriptions.filters_messages,
             on_batch=lambda batch: call_for(self._client, subscriptions.on_batch, batch),
             on_growth=self.on_growth,
             on_closed=partial(call_for, self._client, subscriptions.on_closed),

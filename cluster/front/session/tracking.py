@@ -19,7 +19,7 @@ from azimuth.cluster.front.clients.client_state import Client
 from azimuth.cluster.front.clients.close_reasons import CloseReason
 from azimuth.cluster.front.commands.tracking_redirect import INVALIDATE_ALL, Listener, Relay, redirect_at
 from azimuth.cluster.front.lanes.lane import ReplyTo
-from azimuth.cluster.front.protocol.command_sets import SCRIPTS
+from azimuth.cluster.front.protocol.command_sets import ALL_SCRIPTS, SCRIPTS
 from azimuth.cluster.front.protocol.command_table import CommandSpec
 from azimuth.cluster.front.protocol.options import each_option
 from azimuth.cluster.front.protocol.resp import Command, strict_integer
@@ -27,6 +27,7 @@ from azimuth.cluster.front.session.host import Route, SessionHost, engine_of
 from azimuth.cluster.front.session.output import Output
 
 _CLIENT_ID: Final = b"*2\r\n$6\r\nCLIENT\r\n$2\r\nID\r\n"
+_CACHED_SCRIPTS: Final = ALL_SCRIPTS - SCRIPTS  # no library caches a script that may write
 
 
 class Tracking:
@@ -34,6 +35,7 @@ class Tracking:
 
     def __init__(self, client: Client, host: SessionHost, output: Output) -> None:
         self.caching = b""  # an encoded CLIENT CACHING that applies to the next command
+        self.has_unnamed_keys = False  # the client may have cached a script, which can read undeclared keys
         self.relay: Relay | None = None  # set if the invalidations are redirected to another client
         self._forwarded_target: int | None = None  # the ID of that client, if the leader has the relay
         self._client = client
@@ -69,9 +71,8 @@ class Tracking:
 
     @property
     def needs_named_keys(self) -> bool:
-        """Whether this node or router hides failovers from the client, and must then name the keys to
-        invalidate."""
-        return self.gets_invalidations and not (self._host.cluster_enabled or self._client.farewell)
+        """Whether the client is connected to this process itself, which must name the keys to invalidate."""
+        return self.gets_invalidations and not self._client.farewell
 
     @property
     def needs_python(self) -> bool:
@@ -131,6 +132,7 @@ class Tracking:
         if has_opted_in or b"optin" not in mode:
             reads = [(command, spec) for command, spec in commands if spec.is_read or spec.name in SCRIPTS]
             caches.on_read(self._client, [key for command, spec in reads for key in spec.keys(command.args)])
+            self.has_unnamed_keys |= any(spec.name in _CACHED_SCRIPTS for _, spec in commands)
 
     def on_push(self, frame: bytes) -> None:
         """Report a push message from the engine or the leader, which has been passed to the client."""
@@ -153,6 +155,8 @@ class Tracking:
         elif self.gets_invalidations and not self._client.closed:
             self._output.write(INVALIDATE_ALL)
             self.on_push(INVALIDATE_ALL)
+            if (caches := self._host.server_state.caches) is not None:
+                caches.on_tracking_lost(self._client)
 
     def on_lane_closed(self) -> None:
         """Invalidate the cache after the lane with the tracked keys has closed. A client that redirects its
@@ -167,7 +171,7 @@ class Tracking:
 
     def reset(self) -> None:
         self.end_redirection()
-        self.caching = b""
+        self.caching, self.has_unnamed_keys = b"", False
         self._client.change_record(replace(self._client.record, tracking=()))
 
     # -- REDIRECT ----------------------------------------------------------------------------------------

@@ -1,14 +1,14 @@
 """Answers AZIMUTH.CHANGES: finds in the log the keys whose invalidations a client with BCAST has missed.
 
-1. The position in the reply is the commit index from before a ROLE on the client's own lane. The engine has
+1. The position in the reply is an applied index from before a ROLE on the client's own lane. The engine has
    written the invalidations up to that index ahead of the reply to ROLE.
 2. The search begins when that reply has passed the gate. The log then has every change from before the lane
    began to track.
 3. All clients ask after a failover, so those that are waiting share one pass. It reads the newest entry
    first, so that a client whose position is too old harms no other, and still gets the latest changes.
 4. A client can ask for any part of the log, so it gets only the names that match its user's key patterns.
-5. The node logs a warning if an answer may lack keys: because the search has reached a limit, or because a
-   command such as FLUSHALL does not name the keys that it changes.
+5. An answer says whether it may lack keys: because the search has reached a limit, or because a command such
+   as FLUSHALL does not name the keys that it changes. The node also logs a warning.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -16,7 +16,7 @@ from itertools import islice
 from typing import Final, NamedTuple
 
 from azimuth.cluster.access.access_string import split_selectors
-from azimuth.cluster.front.commands.changed_keys import Changes
+from azimuth.cluster.front.commands.changed_keys import INCOMPLETE, Changes
 from azimuth.cluster.front.lanes.lane import ClientLane, ReplyTo
 from azimuth.cluster.front.protocol.channel_patterns import PATTERN_BYTES_MAX, can_match_exactly, matches
 from azimuth.cluster.front.protocol.resp import encode_command
@@ -25,7 +25,7 @@ from azimuth.cluster.raft.messages import EntryKind
 from azimuth.cluster.search.queries.permissions import covers, readable_patterns
 from azimuth.cluster.shard.stream import commands_in
 from azimuth.cluster.shard.uncommitted import KeysOf
-from azimuth.cluster.types import Index
+from azimuth.cluster.types import Index, ShardId
 
 SEARCH_BYTES_MAX: Final = 64 << 20  # of log entries in one pass
 FOUND_BYTES_MAX: Final = 8 << 20  # of the invalidations that one pass can cause for a client
@@ -45,7 +45,7 @@ class _Query(NamedTuple):
     position: int
     on_done: Callable[[bytes], None]
 
-    def answer(self, keys: dict[bytes, None]) -> Iterator[bool]:
+    def answer(self, keys: dict[bytes, None], *, is_complete: bool) -> Iterator[bool]:
         """Reply with those of `keys` that concern the client, and yield True whenever the event loop should
         run."""
         found = [] if self.lane.closed else [key for key in keys if key.startswith(self.prefixes)]
@@ -55,7 +55,7 @@ class _Query(NamedTuple):
                 found += [key for key in step if any(_allows(pattern, key) for pattern in self.patterns)]
                 yield True
         if not self.lane.closed:
-            self.on_done(Changes(self.position, found).encode())
+            self.on_done(Changes(self.position, found if is_complete else [*found, INCOMPLETE]).encode())
         yield True
 
 
@@ -67,13 +67,20 @@ def _allows(pattern: bytes, key: bytes) -> bool:
 
 
 class KeySearch:
-    """A primary's `ChangeSource`."""
+    """A node's `ChangeSource`."""
 
     def __init__(self, context: NodeContext, keys_of: KeysOf) -> None:
         self._context = context
         self._keys_of = keys_of
         self._waiting: list[_Query] = []
         self._steps: Iterator[bool] | None = None  # set while there is work
+
+    def position(self) -> tuple[ShardId, int]:
+        context, replica = self._context, self._context.replica
+        if context.is_primary:
+            return context.shard.id, replica.stream.index
+        replica.poll_offset()  # for the next call
+        return context.shard.id, replica.stream.last_index_within(replica.applied_offset) or 0
 
     def find(
         self,
@@ -83,7 +90,7 @@ class KeySearch:
         since: int | None,
         on_done: Callable[[bytes], None],
     ) -> None:
-        position = self._context.replica.stream.index
+        _, position = self.position()
 
         def on_role(reply: bytes) -> None:
             if reply[:1] == b"-":  # a script keeps the engine busy
@@ -129,7 +136,7 @@ class KeySearch:
         has_unknown_keys = False
         while queries:
             if index <= queries[-1].since or queries[-1].lane.closed:
-                yield from queries.pop().answer(keys)
+                yield from queries.pop().answer(keys, is_complete=not has_unknown_keys)
                 continue
             if index < context.raft.first_index or read_bytes > SEARCH_BYTES_MAX:
                 break
@@ -158,4 +165,4 @@ class KeySearch:
         if queries:
             context.log.warning("invalidations_incomplete", clients=len(queries))
         for query in queries:
-            yield from query.answer(keys)
+            yield from query.answer(keys, is_complete=False)

@@ -1012,7 +1012,7 @@ class Clients(Part):
             holds_writes=bool(self.write_refusal or self.disk_refusal.reason) and self.is_primary,
             holds_scripts=context.moves.busy or self.cross_shard.has_found_strays,
             holds_listings=bool(self.foreign_slots.in_listings),
-            holds_publishers=self.cross_shard.publications.is_full,
+            holds_publishers=self.cross_shard.relay.is_full,
             may_be_busy=self.may_be_busy,
             is_unavailable=self._availability.is_unavailable(),
             has_memory_limit=self.memory_check() is not None,

@@ -1,8 +1,8 @@
-"""One subscriber's connection to a primary's engine, whose output is released in committed batches.
+"""One subscriber's connection to its node's engine, whose output is released in committed batches.
 
 The engine writes a message to its subscribers while it executes PUBLISH. So the offset in a reply to ROLE on
 the same connection is an exact position: the messages before the reply are those that the effect stream has
-before the offset. They are released when that offset passes the reply gate.
+before the offset. They are released when that offset passes the reply gate, or at once at a replica.
 
 A resumed subscriber first subscribes again, and learns the offset at which that took effect. The messages
 between its old position and that offset come from the log, and the later ones from the engine.
@@ -10,8 +10,8 @@ between its old position and that offset come from the log, and the later ones f
 A paused lane drops the engine's messages, and its position stays at the start of this primary's service, or
 at the last replayed message if that is later. It is unpaused like a resumed subscriber.
 
-After a batch, a lane that expects only messages is handed off to the native path, which makes the next
-batches (cluster/native/c/message_batches.c). The lane is reclaimed for a command, or when C passes data on.
+After a batch, a primary's lane that expects only messages is handed off to the native path, which makes the
+next batches (cluster/native/c/message_batches.c). It is reclaimed for a command, or when C passes data on.
 """
 
 from collections import deque
@@ -40,7 +40,7 @@ _CONFIRMATIONS: Final = frozenset(SUBSCRIBING + UNSUBSCRIBING)
 
 
 class LaneHost(Protocol):
-    """The services of the primary for its lanes (service.py)."""
+    """The services of the node for its lanes (service.py)."""
 
     def call_later(self, delay_us: int, callback: Callable[[], None]) -> None: ...
     def after_commit(self, offset: Offset, size: int, callback: Callable[[], None]) -> None:
@@ -71,9 +71,13 @@ class CommittedLane:
         protocol: int,
         receiver: BatchReceiver,
         paused_at: Offset | None,
+        *,
+        is_at_primary: bool,
     ) -> None:
         """Subscribe at the engine. Unless `paused_at` is None, the lane is paused at that offset."""
         self.protocol = protocol
+        self.is_for_forwarder = receiver.is_forwarder
+        self._is_at_primary = is_at_primary
         self.is_closed = False
         self.held_bytes = 0
         self.position = b""
@@ -200,7 +204,7 @@ class CommittedLane:
                 self._count_confirmation()
                 size += self._add_reply(reply if self.protocol == 3 else _as_resp2(reply))
             elif not self._unanswered.popleft():
-                self._on_role(role_offset(reply))
+                self._on_role(role_offset(reply) if self._is_at_primary else _replica_offset(reply))
             elif reply.startswith(b"-BUSY "):
                 self.lose()  # so that the command is sent again
             else:
@@ -219,6 +223,8 @@ class CommittedLane:
     def _maybe_hand_off(self) -> bool:
         is_busy = self._is_batch_pending or self._unanswered or self._items or self._paused_at is not None
         if self._upstream is None or self._offset is None or is_busy or not self._may_hand_off:
+            return False
+        if not self._is_at_primary or self._receiver.filters_messages():
             return False
         messages = b"".join(b">" + message[1:] for message in self._messages)
         handoff = BatchHandoff(
@@ -287,6 +293,12 @@ class CommittedLane:
         self._receiver.on_batch(Batch(self.position, items))
         if not self._maybe_unpause():
             self._continue()
+
+
+def _replica_offset(reply: bytes) -> Offset | None:
+    """Return the applied offset in the reply to ROLE of a replica that has its feed, or else None."""
+    _, is_connected, offset = reply.partition(b"\r\nconnected\r\n:")
+    return Offset(int(offset)) if is_connected else None
 
 
 def _as_resp2(confirmation: bytes) -> bytes:

@@ -1,4 +1,4 @@
-"""A primary's subscriptions that can be resumed (front/forwarding/message_batches.py).
+"""A node's subscriptions, which can be resumed (front/forwarding/message_batches.py).
 
 A position names the shard, a committed entry and an offset in the effect stream. The entry's term shows
 whether the position is from this log: after an accepted loss of data, the same offset has other effects.
@@ -23,7 +23,8 @@ from azimuth.cluster.node.messages.committed_lane import CommittedLane
 from azimuth.cluster.node.messages.replay import LOST_MESSAGE, Replay, Replays
 from azimuth.cluster.node.parameters import Parameters
 from azimuth.cluster.node.part import Part
-from azimuth.cluster.shard.publications import LOSS_CHANNEL
+from azimuth.cluster.raft.messages import Entry, EntryKind
+from azimuth.cluster.shard.publications import LOSS_CHANNEL, messages_in
 from azimuth.cluster.shard.replica_host import Serving
 from azimuth.cluster.shard.routing.slots import key_slot
 from azimuth.cluster.types import Index, Offset
@@ -57,9 +58,15 @@ class MessageService(Part):
         protocol: int,
         receiver: BatchReceiver,
     ) -> CommittedLane:
-        assert self._context.is_primary
         lane = CommittedLane(
-            self, engine, resumption, user, protocol, receiver, self._pause_offset(resumption)
+            self,
+            engine,
+            resumption,
+            user,
+            protocol,
+            receiver,
+            self._pause_offset(resumption),
+            is_at_primary=self._context.is_primary,
         )
         self._lanes[lane] = None
         self._has_had_subscribers = True
@@ -87,11 +94,22 @@ class MessageService(Part):
         idle cluster. So the mark is left out if the loss is not certain and this node has had no subscriber.
         Later primaries then refuse the older positions, because those skip this node's term.
         """
-        self._loss_offset = self._context.replica.stream.offset
         words = [b"SPUBLISH", LOSS_CHANNEL, b""] if is_certain or self._has_had_subscribers else [b"ROLE"]
         self._execute(words, lambda reply: on_done(reply[:1] != b"-"))
+        self.disconnect_subscribers()
+
+    def disconnect_subscribers(self) -> None:
+        """Refuse this node's subscribers, also those that resume later, because they may lack a message."""
+        self._loss_offset = self._context.replica.stream.offset
         for lane in list(self._lanes):
             self._refuse(lane, LOST_MESSAGE)
+
+    def on_committed(self, entries: Sequence[Entry]) -> None:
+        """Disconnect a replica's subscribers if `entries` have the mark of a loss."""
+        for entry in entries if self._lanes and not self._context.is_primary else ():
+            may_have_mark = entry.kind is EntryKind.EFFECTS and LOSS_CHANNEL in entry.payload
+            if may_have_mark and any(one.channel == LOSS_CHANNEL for one in messages_in(entry.payload)):
+                self.disconnect_subscribers()
 
     def _refuse(self, lane: CommittedLane, reason: str) -> None:
         if not lane.is_closed:
@@ -105,6 +123,9 @@ class MessageService(Part):
 
     def after_commit(self, offset: Offset, size: int, callback: Callable[[], None]) -> None:
         replica = self._context.replica
+        if not self._context.is_primary:  # a replica's engine has only committed effects
+            callback()
+            return
         if offset > replica.gate.committed:
             replica.on_boundary(offset, is_awaited=True)
         replica.gate.submit(offset, callback, size)
@@ -124,7 +145,7 @@ class MessageService(Part):
             self._refuse(lane, "position from another log")
         elif begin <= self._loss_offset:
             self._refuse(lane, LOST_MESSAGE)
-        elif len(self._context.topology.shards) > 1 and self._skips_a_term(resumption.position):
+        elif lane.is_for_forwarder and self._skips_a_term(resumption.position):
             self._refuse(lane, "an earlier primary may have known of a lost message")
         elif reason := self._reason_against(resumption):
             self._refuse(lane, reason)
@@ -147,7 +168,10 @@ class MessageService(Part):
         return Offset(offset)
 
     def _skips_a_term(self, position: bytes) -> bool:
-        """Return whether the log may have a term between that of a valid position and the current one."""
+        """Return whether there are other shards, and the log may have a term between that of a valid position
+        and the current one."""
+        if len(self._context.topology.shards) == 1:
+            return False
         raft, term = self._context.raft, int(position.split(b":")[2])
         indexes = range(raft.first_index - 1, raft.last_index + 1)
         later = bisect_right(indexes, term, key=lambda index: raft.term_at(Index(index)))

@@ -221,18 +221,24 @@ class AccessRecord(_message.Message):
     def __init__(self, data: _Optional[bytes] = ...) -> None: ...
 
 class Publication(_message.Message):
-    __slots__ = ("channel", "message", "number", "term", "is_from_replica")
+    __slots__ = ("channel", "message", "number", "term", "is_from_replica", "is_ordered", "previous", "age_us")
     CHANNEL_FIELD_NUMBER: _ClassVar[int]
     MESSAGE_FIELD_NUMBER: _ClassVar[int]
     NUMBER_FIELD_NUMBER: _ClassVar[int]
     TERM_FIELD_NUMBER: _ClassVar[int]
     IS_FROM_REPLICA_FIELD_NUMBER: _ClassVar[int]
+    IS_ORDERED_FIELD_NUMBER: _ClassVar[int]
+    PREVIOUS_FIELD_NUMBER: _ClassVar[int]
+    AGE_US_FIELD_NUMBER: _ClassVar[int]
     channel: bytes
     message: bytes
     number: int
     term: int
     is_from_replica: bool
-    def __init__(self, channel: _Optional[bytes] = ..., message: _Optional[bytes] = ..., number: _Optional[int] = ..., term: _Optional[int] = ..., is_from_replica: _Optional[bool] = ...) -> None: ...
+    is_ordered: bool
+    previous: int
+    age_us: int
+    def __init__(self, channel: _Optional[bytes] = ..., message: _Optional[bytes] = ..., number: _Optional[int] = ..., term: _Optional[int] = ..., is_from_replica: _Optional[bool] = ..., is_ordered: _Optional[bool] = ..., previous: _Optional[int] = ..., age_us: _Optional[int] = ...) -> None: ...
 
 class FunctionsRequest(_message.Message):
     __slots__ = ("number", "words")

@@ -2,12 +2,12 @@
 
 `PUBLISH channel v` → the number of receivers, `LISTEN` → the messages that one subscriber received.
 
-A node in cluster mode delivers at most once, as Redis does, so there are three checks:
+There are three checks for every subscriber:
 
 1. No subscriber receives a message that was never published, failed, or was published only later.
 2. No subscriber receives a message twice.
-3. Messages published one after the other are received in that order. This does not hold for broadcasts,
-   because messages published at different nodes take different paths.
+3. Messages published one after the other are received in that order, and without a gap. A history cannot
+   show this for broadcasts, because messages published in different shards take different paths.
 
 For a subscriber behind a forwarder there are two more checks. They concern acknowledged messages that were
 published after its subscription was confirmed:
@@ -100,8 +100,10 @@ def _check_received(op: Op, published: dict[str, Op], findings: Findings, ordere
     latest_us = 0 if latest is None else latest.began_us
     if op.subscribed_us is None:
         first_us = min((source.ended_us for source in known.values()), default=latest_us)
-        gaps = sum(first_us < source.began_us and source.ended_us < latest_us for source in missed)
-        Excuse.CLUSTER_MESSAGE_MISSED.count(findings.marks, gaps)
+        for source in missed:
+            is_in_gap = first_us < source.began_us and source.ended_us < latest_us
+            if is_in_gap and not Excuse.RELAYED_MESSAGE_LATE.use_if(not ordered, findings.marks):
+                _report_missed(op, source, findings)
         return
     due_until_us = max(op.unsubscribed_us or 0, latest_us)
     for source in missed:
@@ -110,8 +112,8 @@ def _check_received(op: Op, published: dict[str, Op], findings: Findings, ordere
 
 
 def _report_missed(op: Op, source: Op, findings: Findings) -> None:
-    """Report that the subscriber `op` behind a forwarder has missed the message of `source`, unless that
-    message is relayed and has an excuse."""
+    """Report that the subscriber `op` has missed the message of `source`, unless that message is relayed and
+    has an excuse."""
     is_at_end = op.final and op.unsubscribed_us is not None
     if source.is_relayed and not is_at_end:
         Excuse.RELAYED_MESSAGE_LATE.count(findings.marks)

@@ -46,14 +46,16 @@ class Gossip:
 
 @dataclass(frozen=True, slots=True)
 class Publication:
-    """A PUBLISH that is forwarded to a shard's leader. Delivery is not guaranteed (node/messages/
-    confirmations.py)."""
+    """A PUBLISH that is forwarded to a shard's leader (node/messages/relay.py and confirmations.py)."""
 
     channel: bytes
     message: bytes
     number: int  # identifies it among the sender's messages
     term: int = 0  # in which the receiver leads, as far as the sender knows
     is_from_replica: bool = False  # the receiver must publish it as its own, and answer after the commit
+    is_ordered: bool = False  # `number` is its offset in the sender's shard, and it may be sent again
+    previous: int = 0  # the number of an unconfirmed message that must be published first, or 0
+    age_us: int = 0  # since its commit, if it may have been sent before; otherwise 0
 
 
 @dataclass(frozen=True, slots=True)

@@ -10,14 +10,17 @@ from dataclasses import replace
 from typing import Final
 
 from azimuth.cluster.sim.faults.further_faults import EXACT_PROFILES
+from azimuth.cluster.sim.faults.profiles import BOTH_WAYS
 from azimuth.cluster.sim.faults.routers import PLOT
-from azimuth.cluster.sim.kernel.config import CheckName, PlannedFault, SimConfig
+from azimuth.cluster.sim.invariants.stale_nodes import ELECTIONS_PER_LIMIT
+from azimuth.cluster.sim.kernel.config import CheckName, PlannedFault, SimConfig, WorkloadConfig
 
 SETTLED_US: Final = 100_000  # after which every node knows its primary
 RECOVERY_US: Final = 300_000  # from the end of a sequence until the cluster is healthy again
 STEP_US: Final = 150_000  # between repeated faults
 STEPS: Final = 6
 TURN_US_MIN: Final = 300  # so that an event can come between a turn of Python and one of the data thread
+STALE_US_MAX: Final = 2_000_000  # a longer limit would cost too much CPU time
 LATE_CLIENTS: Final = 8
 WAIT_US: Final = 1_000_000  # the default of `unavailable_wait_us`; a longer one would cost too much CPU time
 
@@ -110,6 +113,27 @@ def add_ordered_moves(rng: random.Random, config: SimConfig) -> SimConfig:
         PlannedFault(step * STEP_US, "move_slots", step % 2 / 2, STEP_US, slots) for step in range(STEPS)
     ]
     return _begin_with(replace(config, forwarder_checks=(*config.forwarder_checks, "order", "order")), moves)
+
+
+def add_stale_nodes(rng: random.Random, config: SimConfig) -> SimConfig:
+    """Return `config` with a zone or a shard that is cut off for longer than its nodes may serve, while the
+    users change and clients read at all nodes. The limit is lowered, and only cluster mode has such reads."""
+    limit_us = ELECTIONS_PER_LIMIT * 1000 * config.raft.election_timeout_max_ms
+    if not _allows_prologue(config) or config.plain or config.router or limit_us > STALE_US_MAX:
+        return config
+    cuts_shard = config.users and config.shards > 1 and rng.random() < 0.7
+    kind = "isolate_shard" if cuts_shard else "isolate"
+    faults = [
+        PlannedFault(2 * SETTLED_US, kind, rng.random() / 2, limit_us * 3 // 2 + RECOVERY_US, BOTH_WAYS)
+    ]
+    if config.users:
+        faults.append(PlannedFault(2 * SETTLED_US, "change_passwords", 0.0, limit_us))
+    work = WorkloadConfig("counter", 1, 10.0, keys=1)
+    has_counter = any(one.kind == "counter" for one in config.workloads)
+    workloads = config.workloads if has_counter else (*config.workloads, work)
+    return _begin_with(
+        replace(config, stale_after_us=limit_us, replica_readers=4, workloads=workloads), faults
+    )
 
 
 def _allows_prologue(config: SimConfig) -> bool:

@@ -302,6 +302,10 @@ def _all(sim: SimCluster, pick: float) -> Sequence[Machine]:
     return sim.machines_in_order
 
 
+def _last_shard(sim: SimCluster, pick: float) -> Sequence[Machine]:
+    return [machine for machine in sim.machines_in_order if machine.shard == sim.shards[-1]]
+
+
 def _some(sim: SimCluster, pick: float) -> Sequence[Machine]:
     """Select an arbitrary subset of the machines."""
     bits = int(pick * 1_000_003) % (1 << min(16, len(sim.machines_in_order)))
@@ -468,6 +472,7 @@ FAULTS |= {
     "kill_between_calls": (_az_or_one, disk_calls.kill_between_calls),
     "late_responses": (_az_or_one, late_answers.delay_responses),
     "late_replies": (_az_or_one, late_answers.delay_replies),
+    "isolate_shard": (_last_shard, lambda sim, machines, fault: sim.faults.isolate(machines)),
     "change_passwords": (_all, passwords.change_repeatedly),
     "far_clock": (_one, lambda sim, machines, fault: sim.faults.jump_wall(machines, CENTURY_US)),
     "far_leader_clock": (_leader, lambda sim, machines, fault: sim.faults.jump_wall(machines, CENTURY_US)),

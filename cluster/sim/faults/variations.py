@@ -62,6 +62,7 @@ LATE_VARIATIONS: Final[tuple[Variation, ...]] = (
     Variation("long outage", 0.6, routers.add_long_outage),
     Variation("unmounted volumes", 0.7, prologues.add_unmounted_volumes),
     Variation("disk damage", 0.35, prologues.add_disk_damage),
+    Variation("stale nodes", 0.15, prologues.add_stale_nodes),
 )
 
 

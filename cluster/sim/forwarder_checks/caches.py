@@ -7,14 +7,12 @@ connection must not have a written key in its cache.
 
 from typing import Any, ClassVar, Final
 
-from azimuth.cluster.scenario.excuses import Excuse
 from azimuth.cluster.sim.client import Connection, Pending
 from azimuth.cluster.sim.cluster import SimCluster
 from azimuth.cluster.sim.dialogue_runner import Dialogue, Words, error_code
 from azimuth.cluster.sim.forwarder_checks.dialogue import DialogueClient
 from azimuth.cluster.sim.machine.process import Machine
 from azimuth.cluster.sim.model.parser import CommandReader
-from azimuth.cluster.types import ShardId
 
 STALE_CACHE: Final = "stale_cache"
 READS: Final = 8  # in one pipeline
@@ -57,7 +55,7 @@ class _Writer(DialogueClient):
 
     def __init__(self, sim: SimCluster, number: int, reader: CacheCheck) -> None:
         super().__init__(sim, number, reader.router)
-        self.changed: dict[str, tuple[ShardId, int]] = {}  # the shard and the log index of each key's write
+        self.changed: set[str] = set()
         self._reader = reader
         self._key_of: dict[str, str] = {}  # by the written value
 
@@ -71,10 +69,7 @@ class _Writer(DialogueClient):
             yield self.rng.randrange(WRITE_PAUSE_US_MAX)
 
     def on_committed(self, value: str) -> None:
-        assert self.sim.safety is not None, "the subject is Azimuth"
-        for shard, known in self.sim.safety.shards.items():
-            if value.encode() in known.values:
-                self.changed.setdefault(self._key_of[value], (shard, len(known.committed)))
+        self.changed.add(self._key_of[value])
         self.sim.trace.marks["cached_key_changed"] += 1
 
 
@@ -114,20 +109,14 @@ class CacheCheck(DialogueClient):
             yield self.rng.choice(READ_PAUSES_US)
         self.has_seen_error = False  # a failed read must not close the connection, and so empty the cache
 
-    def is_excused(self, key: str) -> bool:
-        """Return whether the manual allows this client's cache to keep the stale `key`."""
-        return False
-
     @property
     def awaits_invalidations(self) -> bool:
-        return not all(map(self.is_excused, self.stale_keys))
+        return bool(self.stale_keys)
 
     def finish(self) -> None:
         """Report the stale keys. The caller must have waited for their invalidations."""
-        for key in self.stale_keys:
-            if not Excuse.BROADCAST_LOG_COMPACTED.use_if(self.is_excused(key), self.sim.trace.marks):
-                self.report(STALE_CACHE, f"no invalidation has named {key}, which was cached and has changed")
-                return
+        for key in self.stale_keys[:1]:
+            self.report(STALE_CACHE, f"no invalidation has named {key}, which was cached and has changed")
 
 
 class BroadcastCacheCheck(CacheCheck):
@@ -135,11 +124,3 @@ class BroadcastCacheCheck(CacheCheck):
 
     kind = "broadcast_cache"
     options = "BCAST", "PREFIX", kind, "PREFIX", "{"
-
-    def is_excused(self, key: str) -> bool:
-        """Return whether a search of the log was incomplete, and the write of `key` is compacted or precedes
-        a restore."""
-        assert self.sim.safety is not None, "the subject is Azimuth"
-        shard, index = self._writer.changed[key]
-        unsearched = max([self.sim.safety.compacted_index(shard), *self.sim.safety.shards[shard].loads])
-        return self.sim.trace.marks["invalidations_incomplete"] > 0 and index <= unsearched

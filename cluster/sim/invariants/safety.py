@@ -59,6 +59,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 
+from azimuth.cluster.access.acl import decode as decode_access
 from azimuth.cluster.az.topology import ShardSpec
 from azimuth.cluster.front.session.host import Route
 from azimuth.cluster.node import Node
@@ -167,6 +168,7 @@ class _Shard:
     uncommitted: dict[tuple[int, int], Entry] = field(default_factory=dict)  # written ones, by index and term
     committed: list[int] = field(default_factory=list)  # term of entry i at i - 1
     committed_in: list[int] = field(default_factory=list)  # term in which each entry was committed
+    committed_us: list[int] = field(default_factory=list)  # true time at which each entry was committed
     votes: dict[tuple[NodeId, int], NodeId] = field(default_factory=dict)  # (voter, term) -> candidate
     log: list[Entry] = field(default_factory=list)  # the committed entries
     effects_bytes: int = 0  # of all committed entries
@@ -190,6 +192,7 @@ class Safety(Watcher):
         has_forwarders = sim.config.plain or sim.config.router
         self.settlement = SettlementCheck(sim, machines, owners) if has_forwarders else None
         self.loss_reports = LossReports()
+        self.users_version_max = 0  # in any shard's committed log
         self.slot_jobs = SlotJobs()
         self._interrupted_copies = Counter[NodeId]()  # offers that a node got while it copied a snapshot
         self._views: dict[NodeId, _View] = {}
@@ -560,12 +563,11 @@ class Safety(Watcher):
         elif type(message) is TimeoutNow:
             # The followers vote at once in the election that follows, so no lease is safe in this term.
             self.shards[self._machines[sender].shard].handed_over.add(message.term)
-        elif isinstance(message, Gossip | Publication) and self._sim.config.router:
-            self.loss_reports.on_sent(self._machines[sender].process, message)
+        elif isinstance(message, Gossip | Publication):
+            self.loss_reports.on_sent(self._machines[sender].process, to, message)
 
     def on_gossip(self, process: SimProcess, sender: NodeId, gossip: Gossip) -> None:
-        if self._sim.config.router:
-            self.loss_reports.on_received(process, sender, gossip, self.committed_offset(process))
+        self.loss_reports.on_received(process, sender, gossip, self.committed_offset(process))
 
     def _on_delivered(self, sender: NodeId, to: NodeId, message: object) -> None:
         if type(message) is AppendResponse:
@@ -835,6 +837,7 @@ class Safety(Watcher):
         shard.uncommitted.pop((index, entry.term), None)
         shard.log.append(entry)
         shard.committed_in.append(raft.term)
+        shard.committed_us.append(self._sim.world.now)
         if entry.kind is EntryKind.MEMBERSHIP:
             membership = shard.memberships.on_committed(entry, raft.term)
         else:
@@ -849,8 +852,9 @@ class Safety(Watcher):
             shard.values.update(VALUE.findall(entry.payload))
             for argv, _ in cut_whole(entry.payload[HEADER_BYTES:]) or ():
                 shard.arguments.update(word.partition(b":")[0] for word in argv[2:])
-            if self._sim.config.router:
-                self.loss_reports.on_committed(process, entry.payload)
+            self.loss_reports.on_committed(process, entry.payload)
+        elif entry.kind is EntryKind.CONTROL:
+            self.users_version_max = max(self.users_version_max, decode_access(entry.payload).version)
         elif entry.kind is EntryKind.LOAD:
             shard.loads.add(index)
             shard.effects_bytes += decode_load(entry.payload)[1].size

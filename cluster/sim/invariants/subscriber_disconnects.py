@@ -87,15 +87,14 @@ class _Resumption:
         after its position, or is marked in the log after that position."""
         request, shard = self._request, self._request.receiver.shard
         reports = [report for report in self._reports.received if report.shard == shard]
-        own_reporters = self._reports.may_report_to_itself(shard)
-        if request.receiver.id in own_reporters or any(
+        if any(
             report.at_us >= request.sent_us or (request.needs_log and report.offset >= self._offset)
             for report in reports
             if report.node in request.nodes
         ):
             return True
         is_marked = self._shard.stream.find(LOSS_CHANNEL, self._offset) >= 0
-        return request.needs_log and is_marked and bool(reports or own_reporters)
+        return request.needs_log and is_marked and bool(reports)
 
     def _skips_a_primary(self) -> bool:
         """Return whether a cluster with several shards has had a primary between those of the position and of

@@ -114,6 +114,7 @@ class SimConfig:
     native: bool = False  # nodes take the native path where they can
     raft: RaftConfig = field(default_factory=RaftConfig)
     unavailable_wait_us: int = 1_000_000
+    stale_after_us: int = 10_000_000  # see access/staleness.py
     primaries_return_after_us: int = 1_000_000  # short, so that it overlaps with faults
     auto_replace_after_us: int = 0
     workloads: tuple[WorkloadConfig, ...] = ()

@@ -101,6 +101,7 @@ class AzimuthNode:
                 raft=_draw_raft_config(process),
                 use_lease=config.read_mode == "lease",
                 unavailable_wait_us=config.unavailable_wait_us,
+                stale_after_us=config.stale_after_us,
                 primaries_return_after_us=config.primaries_return_after_us,
                 auto_replace_after_us=config.auto_replace_after_us,
                 clock_skew_ms_max=CLOCK_SKEW_MS_MAX + config.wall_clocks_apart_us // 1000,

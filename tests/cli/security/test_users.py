@@ -23,7 +23,7 @@ def record(monkeypatch: pytest.MonkeyPatch) -> list[Access]:
     """Replace the cluster's access record with a list of versions, of which the last is current."""
     versions = [Access()]
 
-    def change_access(_: object, action: str, fields: dict[str, Any]) -> Changed:
+    def change_access(_: object, action: str, fields: dict[str, Any], *_hooks: object) -> Changed:
         versions.append(change(versions[-1], action, fields))
         return Changed(versions[-1], ())
 

@@ -75,7 +75,7 @@ GOOD: dict[str, tuple[str, str]] = {
     "a subscriber receives some messages": (
         "message",
         """
-        0-20 LISTEN = [a c]
+        0-20 LISTEN = [b c]
         1-2 PUBLISH a = 1
         3-4 PUBLISH b = 0
         5-6 PUBLISH c ?""",
@@ -176,6 +176,15 @@ BAD: dict[str, tuple[str, str, Found]] = {
         0-1 RPUSH a = 1
         2-3 LRANGE = [a:2] final""",
         [(ABORTED_READ, (1,)), (LOST_WRITE, (0, 1))],
+    ),
+    "a subscriber misses a message between two others": (
+        "message",
+        """
+        0-20 LISTEN = [a c]
+        1-2 PUBLISH a = 1
+        3-4 PUBLISH b = 0
+        5-6 PUBLISH c = 1""",
+        [(LOST_WRITE, (2, 0))],
     ),
     "a message of no client": ("message", "0-9 LISTEN = [z]", [(ABORTED_READ, (0,))]),
     "a message that failed": (
