@@ -149,6 +149,26 @@ def test_clock_that_is_behind_gives_way_to_one_that_the_dead_primary_has_confirm
     play(script)
 
 
+@paths
+def test_replica_whose_clock_is_ahead_redirects_reads(is_native):
+    def script(stage, primary):
+        ahead = stage.others(primary)[0]
+        wire = stage.wire(ahead)
+        repair = stage.sim.faults.jump_wall([ahead], 2 * HOUR)
+        stage.go(2 * SECOND)
+        wire.send("READONLY")
+        wire.send("GET", "lock")
+        stage.go(SECOND)
+        assert wire.take().startswith(b"+OK\r\n-MOVED")
+        repair()
+        stage.go(SECOND)
+        wire.send("GET", "lock")
+        stage.go(SECOND)
+        assert wire.take() == b"$4\r\nheld\r\n"
+
+    play(script, native=is_native)
+
+
 def test_only_engine_waits_until_its_clock_is_right():
     def script(stage, primary):
         repair = stage.sim.faults.jump_wall([primary], 2 * HOUR)

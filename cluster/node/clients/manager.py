@@ -83,6 +83,7 @@ from azimuth.cluster.node.clients.unblock import unblock
 from azimuth.cluster.node.clients.unblock_queue import UnblockQueue
 from azimuth.cluster.node.context import NodeContext
 from azimuth.cluster.node.cross_shard import CrossShardEffects
+from azimuth.cluster.node.health.clocks import MemberClocks
 from azimuth.cluster.node.parameters import Parameters
 from azimuth.cluster.node.part import Part
 from azimuth.cluster.node.psync.server import PsyncServer
@@ -140,6 +141,7 @@ class Clients(Part):
         cross_shard: CrossShardEffects,
         authority: Authority,
         staleness: Staleness,
+        clocks: MemberClocks,
         router_leases: RouterLeases,
         search: SearchService,
         psync: PsyncServer,
@@ -169,6 +171,7 @@ class Clients(Part):
         self._settlement = settlement
         self._tickets = tickets
         self._staleness = staleness
+        self._clocks = clocks
         self._answers = TicketCommands(tickets).added_to(ANSWERS)
         self.table: CommandTable | None = None  # None until the engine has booted
         self.engine_mark = 0  # distinguishes this run of the engine from earlier ones
@@ -616,7 +619,7 @@ class Clients(Part):
             serves = replica.draining_to is None or self.is_unblocking
             return Route.PRIMARY if serves and may_run else Route.WAIT
         if not write and (slot is None or readonly):
-            if replica.serving is Serving.REPLICA:
+            if replica.serving is Serving.REPLICA and (slot is None or not self._clocks.is_ahead_of_leader):
                 return Route.REPLICA if may_run else Route.WAIT
             if readonly and replica.is_loading and not context.awaits_file:
                 raise Loading("this replica is being rebuilt from the log")
@@ -1002,6 +1005,7 @@ class Clients(Part):
             holds_commands=context.installing
             or not context.users.lanes_open
             or self.now_us() >= self._staleness.expiry_us
+            or (self.forwarder is None and self._clocks.is_ahead_of_leader)
             or context.roster.was_removed
             or self._dismisses  # only Python closes a connection together with a reply
             or replica.draining_to is not None

@@ -77,6 +77,12 @@ class MemberClocks(Part):
         """Whether the clocks of a majority agree with this node's."""
         return self._has_majority(_OWN)
 
+    @property
+    def is_ahead_of_leader(self) -> bool:
+        """Whether this node's engine would hide keys that have not expired on the leader."""
+        leader = self._context.raft.leader
+        return leader is not None and _OWN.ahead_of(self._readings.get(leader, _OWN)) > self._limit_ms
+
     def disagrees(self, peer: NodeId) -> bool:
         """Return whether the clock of `peer` disagrees with this node's. The last reading counts however old
         it is, so that late probes do not lift a refusal."""
