@@ -52,12 +52,13 @@ class Staleness(Part):
         self._authority = authority
         self._parameters = parameters
         self._on_change = on_change
-        self._data_us = self._requested_us = now_us
+        self._start_us = self._data_us = self._requested_us = now_us
         self._users_us = now_us if self._is_in_first_shard else now_us - self.limit_us
         self._open_us = now_us - self.limit_us  # when the cluster was last known to need no login
         self._shards_us: dict[ShardId, int] = {}  # when each shard's leader last had no newer users
         self._unapplied: list[tuple[ShardId, Confirmation]] = []
         self._reported = False, False  # the staleness of the data and of the users
+        self._is_logged = False
         authority.on_answer.add(self._on_answer)
         authority.users_age_us = self._users_age_us
 
@@ -150,11 +151,15 @@ class Staleness(Part):
         self._users_us = max(self._users_us, answer.number - answer.users_age_us, majority_us)
 
     def _report_change(self) -> None:
-        data, users = state = self.has_stale_data, self.has_stale_users and self._context.users.is_known
+        """Notify the owner of a change, and log it unless this node has only just started."""
+        context, now_us = self._context, self._context.host.now_us()
+        data, users = state = self.has_stale_data, self.has_stale_users
         if state != self._reported:
             self._reported = state
-            if data or users:
-                self._context.log.warning("node_stale", data=data, users=users)
-            else:
-                self._context.log.info("node_current")
             self._on_change()
+        if (is_stale := (data or users) and now_us >= self._start_us + self.limit_us) != self._is_logged:
+            self._is_logged = is_stale
+            if is_stale:
+                context.log.warning("node_stale", data=data, users=users)
+            else:
+                context.log.info("node_current")

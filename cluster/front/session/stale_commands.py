@@ -14,10 +14,10 @@ from azimuth.cluster.front.protocol.resp import Command
 from azimuth.cluster.front.session.host import SessionHost
 from azimuth.cluster.front.session.pipeline import Pipeline
 
-# They let a client leave, or find another node.
+# They show nothing but the way to another node.
 _ALWAYS_ALLOWED: Final = frozenset({
     "azimuth.commands", "azimuth.confirm", "azimuth.renew", "azimuth.routes", "cluster|info", "cluster|nodes",
-    "cluster|shards", "cluster|slots", "discard", "ping", "quit", "reset",
+    "cluster|shards", "cluster|slots", "discard", "ping", "quit", "readonly", "readwrite", "reset",
 })  # fmt: skip
 _NEED_DATA: Final = command_sets.ALL_SCRIPTS | command_sets.IN_SLOTS | {
     "client|tracking", "exec", "psubscribe", "ssubscribe", "subscribe",
