@@ -82,7 +82,7 @@ static void start_front(size_t command_bytes_max, bool has_all_kinds) {
     int foreign = key_slot(FOREIGN_KEY, strlen(FOREIGN_KEY));
     front.served[foreign / 8] &= (uint8_t) ~(1 << foreign % 8);
     memcpy(front.owned, front.served, sizeof front.owned);
-    front.policy = (Policy){.checks_slots = true, .has_other_shards = true};
+    front.policy = (Policy){.checks_slots = true, .has_other_shards = true, .held_from_us = INT64_MAX};
     front.route = ROUTE_PRIMARY;
     front.upstreams.forwards_until_us = INT64_MAX;
     front.command_bytes_max = command_bytes_max;

@@ -21,6 +21,13 @@ MUTANTS = (
         test=STALE_NODE_TESTS + "test_cut_off_shard_stops_answering",
     ),
     Mutant(
+        why="C serves reads until Python notices that the replica is stale",
+        file=CLIENTS,
+        old="            held_from_us=self._staleness.expiry_us,\n",
+        new="",
+        test=TESTS + "test_process_that_resumes_after_the_limit_serves_no_read_before_its_next_tick",
+    ),
+    Mutant(
         why="a replica whose log lags counts as current",
         file=STALENESS,
         old="context.replica.stream.index >= answer.commit_index",

@@ -122,6 +122,16 @@ def test_answer_that_was_delayed_does_not_extend_the_limit():
     assert outcome(reader, "GET k") in ("CLUSTERDOWN", "MOVED")
 
 
+def test_process_that_resumes_after_the_limit_serves_no_read_before_its_next_tick():
+    world = started()
+    _, reader = cut_off_reader(world)
+    world.now += LIMIT_US
+    reader.send("GET", "k")
+    reader.let_node_read()
+    world.run(2 * SECOND)
+    assert text_code(reader.replies[-1]) in ("CLUSTERDOWN", "MOVED")
+
+
 def test_parameter_allows_reads_without_a_limit():
     world = started()
     allow_stale_reads(world)

@@ -110,6 +110,7 @@ class Policy(NamedTuple):
     reads_ahead: bool = False  # the memory budget has room for input that cannot be handled yet
     groups_by_shard: bool = False  # at a router: all primaries accept an MGET for several of their slots
     slow_us: int = 1 << 62  # a batch that takes this long is reported for SLOWLOG
+    held_from_us: int = 1 << 62  # from this time on, all commands go to Python, even if that is paused
     command_bytes_max: int = 0  # at a router: the limit of the nodes, which may be lower than its own
 
 

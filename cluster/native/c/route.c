@@ -24,7 +24,7 @@ HandoffReason route_request(const Front *front, const Client *client, const Requ
     bool needs_session = front->route != ROUTE_PRIMARY && !is_router(front);
     if (front->route == ROUTE_NONE || front->broken || (client->lacks_session && needs_session))
         return REASON_UNAVAILABLE;
-    if (front->policy.holds_commands)
+    if (front->policy.holds_commands || client->record.received_us >= front->policy.held_from_us)
         return REASON_HELD;
     if (front->policy.holds_writes && request->writes)
         return REASON_HELD;

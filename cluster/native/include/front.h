@@ -43,7 +43,7 @@ enum {
 typedef struct {
     bool holds_commands, holds_scripts, holds_publishers, may_be_busy, has_memory_limit, checks_slots, has_other_shards;
     bool holds_writes, holds_listings, has_clients, is_unavailable, reads_ahead, groups_by_shard;
-    int64_t slow_us;
+    int64_t slow_us, held_from_us;
     size_t command_bytes_max;
 } Policy;
 

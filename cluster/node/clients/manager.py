@@ -1026,6 +1026,7 @@ class Clients(Part):
             has_clients=self.is_primary
             or not all(map(is_control_connection, reversed(self.sessions.values()))),
             slow_us=self.lanes.slow_clients.slow_us(),
+            held_from_us=self._staleness.expiry_us,
         )
 
     def keys_of(self, effect: list[bytes]) -> Sequence[bytes] | None:
