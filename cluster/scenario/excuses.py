@@ -45,10 +45,6 @@ class Excuse(Enum):
         _CLOSED,
         "A blocked pop, or a command after WATCH, is not settled if only the link to the primary breaks.",
     )
-    LIMIT_OVERTAKEN = (
-        _NOT_EXECUTED,
-        "A command is not sent again if a node has refused it, and has run a later write of its pipeline.",
-    )
 
     # A healed cluster may need more time (simulation.py and invariants/deadlines.py).
     NO_UNDAMAGED_QUORUM = (

@@ -343,7 +343,7 @@ def test_half_closed_client_gets_the_reply_to_its_last_write():
 
 
 @both_modes
-def test_failover_answers_or_disconnects_a_writer_and_keeps_an_idle_client(make_world):
+def test_failover_answers_a_writer_and_keeps_an_idle_client(make_world):
     world = make_world()
     member, idle, writer = world.primary(), sessionless_client(world), sessionless_client(world)
     world.isolate(member.id)
@@ -351,7 +351,7 @@ def test_failover_answers_or_disconnects_a_writer_and_keeps_an_idle_client(make_
     world.primary(but=member.id)
     world.heal()
     world.run(2 * SECOND)
-    assert writer.closed if world.plain else "INDOUBT" in str(writer.replies)
+    assert "INDOUBT" in str(writer.replies) and not writer.closed
     answer = idle.call("GET", "k")
     assert answer is None if world.plain else "MOVED" in str(answer)
 

@@ -10,7 +10,7 @@ from azimuth.cluster.front.forwarding.protocol import INTRODUCTION
 from azimuth.cluster.front.session import closing
 from azimuth.cluster.front.session.outage_wait import OutageWait
 from azimuth.cluster.front.session.subscriber import Subscriber
-from azimuth.cluster.front.settlement.protocol import NEXT, SESSION, Query
+from azimuth.cluster.front.settlement.protocol import NEXT, SESSION
 from azimuth.cluster.raft.messages import RequestVote
 from azimuth.cluster.router import routing_table
 from azimuth.cluster.scenario.workloads.base import Request
@@ -111,23 +111,6 @@ def test_short_wait_excuses_an_error_only_during_a_handshake(has_reason):
     stage.go(30 * MS)
     check.on_error(follower.id, "client-9", op, "LOADING", lambda: ([[b"GET", b"k"]], 0))
     assert kinds(stage) == [UNSETTLED] * (not has_reason)
-
-
-@pytest.mark.parametrize("has_later_write", [False, True])
-@pytest.mark.parametrize("was_refused", [False, True])
-def test_absent_write_may_get_refused_only_after_a_refusal_and_a_later_write(was_refused, has_later_write):
-    stage = booted(plain_stage())
-    check, follower = stage.sim.settlement, stage.others(stage.primary())[0]
-    op = SimpleNamespace(began_us=stage.sim.world.now, number=0)
-    lost = observed_link(stage, follower, b"bound 1 1")
-    lost.on_reply(LOADING if was_refused else b"+OK\r\n")
-    lost.on_closed()
-    temporary = check.observe_link(follower.process, stage.primary().id)
-    temporary.on_request(pack([SESSION, b"other"]) + Query(KEY, 1, 1, [1, 2]).encode())
-    outcomes = [b":0\r\n", b"$5\r\n+OK\r\n\r\n"]
-    temporary.on_reply(b"+bound 1 1\r\n*2\r\n" + b"".join(outcomes if has_later_write else outcomes[::-1]))
-    check.on_error(follower.id, "client-9", op, "REFUSED", lambda: ([[b"INCR", b"k"]], 0))
-    assert kinds(stage) == [UNSETTLED] * (not (was_refused and has_later_write))
 
 
 @both

@@ -40,11 +40,6 @@ def work(kind, clients=3, rate=60.0, **options):
     return (WorkloadConfig(kind, clients, rate, keys=1, **options),)
 
 
-def moves():
-    """Return faults that move a busy slot back and forth between two shards."""
-    return [PlannedFault(step * 150 * MS, "move_slots", step % 2 / 2, 150 * MS) for step in range(1, 7)]
-
-
 def directed(*faults, **settings):
     """Return a function that runs one shard with `faults` and a given seed."""
     defaults = {"shards": 1, "native": True, "duration_us": SECOND, "op_timeout_us": 8 * SECOND}
@@ -200,12 +195,6 @@ DIRECTED_RUNS = {
     Excuse.LIMIT_RESENDS: directed(*at("reset_links", *range(100, 900, 8)), sync_max_us=40 * MS, **FOLLOWERS),
     Excuse.LIMIT_BROKEN_LINK: directed(
         *at("reset_links", 200, 400, 600), workloads=work("queue", 6, 100.0), **FOLLOWERS
-    ),
-    Excuse.LIMIT_OVERTAKEN: directed(  # a slot leaves and returns before the router gets the first refusal
-        *moves(),
-        *(fault for zone in (0.0, 0.2, 0.4) for fault in at("late_replies", 280, pick=zone, lasts_ms=600)),
-        workloads=work("counter", 3, 50.0, depth=64),
-        **SHARDED_ROUTER,
     ),
     Excuse.ENGINE_BACKOFF: directed(
         *at("crash_engines", 470), duration_us=500 * MS, raft=scaled_timing(60), engine_boot_us=200 * MS

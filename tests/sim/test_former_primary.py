@@ -12,15 +12,15 @@ pytestmark = pytest.mark.nightly
 
 @pytest.mark.parametrize("has_router", [False, True])
 @pytest.mark.parametrize("is_elected_again", [False, True])
-def test_blocked_client_of_an_unbound_connection_is_disconnected(is_elected_again, has_router, monkeypatch):
+def test_blocked_client_of_an_unbound_connection_gets_indoubt(is_elected_again, has_router, monkeypatch):
     leave_connections_unbound(monkeypatch)
     stage = plain_stage(router=has_router, primaries_return_after_us=60 * SECOND)
     stage.sim._boot()
     stage.go(SECOND)
     primary = stage.primary()
     follower, other = stage.others(primary)
-    wire, closed = stage.wire(stage.sim.router or follower), []
-    wire.close = lambda: closed.append(True)
+    wire, replies = stage.wire(stage.sim.router or follower), []
+    wire.write = replies.append
     wire.send("BLPOP", "empty", "0")
     stage.go(100 * MS)
     if is_elected_again:
@@ -35,7 +35,7 @@ def test_blocked_client_of_an_unbound_connection_is_disconnected(is_elected_agai
     stage.start(primary)
     assert (stage.primary() is primary) == is_elected_again
     stage.heal()
-    assert stage.until(lambda: bool(closed), "the client is disconnected", LIVE_PRIMARY_US + SECOND)
+    assert stage.until(lambda: b"-INDOUBT " in b"".join(replies), "the error", LIVE_PRIMARY_US + SECOND)
 
 
 def test_router_notices_a_restart_that_precedes_the_next_election(monkeypatch):
@@ -45,8 +45,8 @@ def test_router_notices_a_restart_that_precedes_the_next_election(monkeypatch):
     stage.go(SECOND)
     primary = stage.primary()
     follower, other = stage.others(primary)
-    wire, closed = stage.wire(stage.sim.router), []
-    wire.close = lambda: closed.append(True)
+    wire, replies = stage.wire(stage.sim.router), []
+    wire.write = replies.append
     wire.send("BLPOP", "empty", "0")
     stage.go(100 * MS)
     for pair in ((primary, follower), (primary, other), (follower, other)):
@@ -54,10 +54,10 @@ def test_router_notices_a_restart_that_precedes_the_next_election(monkeypatch):
     stage.kill(primary, power=True)
     stage.start(primary)
     stage.go(2 * SECOND)
-    assert primary.id in stage.sim.router.process.router.routes.reports and not closed
+    assert primary.id in stage.sim.router.process.router.routes.reports and not replies
     stage.sim.network.repair(follower.id, other.id)
     assert stage.primary() is not primary
-    assert stage.until(lambda: bool(closed), "the client is disconnected", SECOND)
+    assert stage.until(lambda: b"-INDOUBT " in b"".join(replies), "the error", SECOND)
 
 
 def test_router_uses_its_primary_again_beside_an_isolated_member_with_a_newer_term():

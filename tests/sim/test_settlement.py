@@ -474,7 +474,7 @@ def test_size_of_a_transactions_reply_counts_each_read(keys, is_large):
 
 
 def test_large_read_does_not_explain_the_lost_reply_of_another_command():
-    link = MagicMock(_transaction=[], _keys_read={}, _has_refused_command=False)
+    link = MagicMock(_transaction=[], _keys_read={})
     link._check.links, link._check.may_be_large = {b"session": link}, lambda keys: "large" in keys
     for number, words in enumerate(([b"GET", b"large"], [b"INCR", b"counter"]), 1):
         link._number = number

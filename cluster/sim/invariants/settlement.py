@@ -13,7 +13,6 @@ A sweep reports `forwarder_failure_excused` beside `command_forwarded`.
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
-from itertools import dropwhile
 from typing import Any, Final, Literal
 
 import hiredis
@@ -55,7 +54,6 @@ IN_TRANSIT_US_MAX: Final = 1_000_000  # from a cause at another node until its e
 WAIT_US_MIN: Final = 1_000_000  # a shorter wait for a primary can end during a slow handshake
 DELAY_AFTER_PAUSE_US_MAX: Final = 700_000  # until a forwarder has read the hangups of its clients
 REPLY_US_MAX: Final = 5_000_000  # while a primary is reachable
-_REFUSAL: Final = b"-LOADING "  # the primary of a plain cluster may still run the commands behind it
 _ANY_CLIENT: Final = ""
 _ENCODING_BYTES: Final = 32  # at least what RESP adds to a value
 _READS_OF_VALUES: Final = (b"GET", b"LRANGE", b"SMEMBERS", b"BLPOP")
@@ -80,7 +78,7 @@ _LOSSES: Final = (CloseReason.NO_PRIMARY, CloseReason.REPEATED_FAILURE, CloseRea
 _NOT_RESENT: Final = (Excuse.LIMIT_RESENDS, Excuse.LIMIT_BROKEN_LINK, Excuse.LIMIT_COMPACTED)
 _WAITING: Final = (Excuse.LIMIT_PAUSED, Excuse.LIMIT_NO_PRIMARY, Excuse.LIMIT_OWN_ENGINE)
 _LIMITS_BY_ERROR: Final = {  # the other errors report an outage
-    "REFUSED": (Excuse.LIMIT_FULL_NODE, *_NOT_RESENT, Excuse.LIMIT_OVERTAKEN),
+    "REFUSED": (Excuse.LIMIT_FULL_NODE, *_NOT_RESENT),
     "INDOUBT": (*_WAITING, Excuse.LIMIT_FULL_NODE, *_NOT_RESENT),
     "TRYAGAIN": (*_WAITING, *_NOT_RESENT),  # for a lost read in front of a write in doubt
 }
@@ -491,12 +489,10 @@ class _ObservedLink(LinkObserver):
         self._is_temporary = True
         self._commands = CommandReader()
         self._replies = hiredis.Reader()
-        self._reply_tail = b""
         self._awaited: list[
             Callable[[object], None] | None
         ] = []  # for the replies of the handshake and query
         self._has_commands = self._has_ended = self._is_watching = False
-        self._has_refused_command = False
         self._key = b""  # known once the handshake is sent
         self._transaction: list[list[bytes]] = []  # from MULTI on, until EXEC
         self._term = 0  # to which the connection is bound
@@ -573,9 +569,6 @@ class _ObservedLink(LinkObserver):
         if self._subscription is not None:
             self._subscription.sample_receiver()
         self._bytes_before_c += len(data)
-        recent = self._reply_tail + data  # a refusal may be sent in pieces
-        self._reply_tail = recent[1 - len(_REFUSAL) :]
-        self._has_refused_command |= _REFUSAL in recent
         # A refusal may begin before the connection's first command, or before a settlement's query.
         if self._awaited or not self._key or (self._is_temporary and not self._has_commands):
             self._replies.feed(data)
@@ -639,9 +632,6 @@ class _ObservedLink(LinkObserver):
                 is_large = lost and self._check.may_be_large(lost._keys_read.get(number, ()))
                 assert is_large, "a small reply is not recorded (20)"
                 assert lost and number not in lost._writes, "the reply to a write is not recorded (20)"
-        from_absent = dropwhile(lambda outcome: outcome != NoReply.ABSENT, reply)
-        if lost and lost._has_refused_command and any(isinstance(later, bytes) for later in from_absent):
-            self._apply(Excuse.LIMIT_OVERTAKEN)
 
     def _cause_of_doubt(self, query: Query, number: int) -> Excuse | None:
         """Return why this connection's leader cannot know the outcome of a lost command, or None."""
