@@ -25,6 +25,7 @@ class Tag(StrEnum):
     MODULES = "modules"  # node/modules.py
     PROBES = "probes"  # node/psync/probes.py
     PUBLICATIONS = "publications"  # node/messages/confirmations.py
+    REPAIRS = "repairs"  # node/repairs.py
     SCRIPTS = "scripts"  # node/script_replication.py
     SETTINGS = "settings"  # node/settings.py
     SNAPSHOT_COPIES = "snapshot-copies"  # node/snapshot_copies.py

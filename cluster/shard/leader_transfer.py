@@ -35,6 +35,7 @@ class LeaderTransfer:
     ) -> None:
         self.journals = journals  # members without an engine
         self.next_us = 0  # earliest time of the next attempt
+        self.lacked_candidate = False  # a transfer has gone to a member that cannot serve either
         self._raft = raft
         self._is_loading = is_loading
         self._clock = clock
@@ -80,6 +81,7 @@ class LeaderTransfer:
         if chosen in self._handed_to:
             self._handed_to.clear()
         self._handed_to.add(chosen)
+        self.lacked_candidate |= chosen in self.journals or self._is_loading(chosen)
         self._handed_over_us = self._clock.now_us()
         self._log.info("handover_started", to=chosen)
         return True

@@ -143,7 +143,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: The members of shard {{ $labels.shard }} hold different values ({{ $labels.instance }})
-          description: "`azimuth check` names the keys. Write each of them again before a failover."
+          description: "`azimuth check` names the keys. The replicas are rebuilt; if a key still differs, write it again."
 
       - alert: AzimuthEngineCrashes
         expr: increase(azimuth_engine_deaths_total[10m]) > 2

@@ -25,6 +25,16 @@ def write_on_replica_only(cluster, node, *command, database=0):
         engine.config_set("replica-read-only", "yes")
 
 
+def count_repairs(cluster, node):
+    return (cluster.launcher.node_directory(node) / "node.log").read_text().count("repair_finished")
+
+
+def wait_for_repair(cluster, *nodes):
+    """Wait until the replicas in which a check has found a mismatch have been rebuilt."""
+    wait_until(lambda: all(count_repairs(cluster, node) for node in nodes), "the repair has ended")
+    cluster.wait_caught_up()
+
+
 def crash_engine(cluster, node, times):
     """Kill the node's engine, and each successor as soon as it has a process id."""
     killed = {0}

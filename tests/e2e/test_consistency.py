@@ -9,7 +9,7 @@ import pytest
 import redis
 
 from azimuth.cluster.control.monitoring.events import read_history
-from tests.e2e.sabotage import write_on_replica_only
+from tests.e2e.sabotage import count_repairs, engine_client, wait_for_repair, write_on_replica_only
 from tests.support.programs import run_azimuth
 from tests.support.waiting import wait_until
 
@@ -80,34 +80,39 @@ def test_check_raises_no_false_alarm_under_load_and_finds_a_difference_in_a_hot_
     assert found == [(0, "counter", [victim]), (5, "extra\\xff", [victim])]
 
 
-def test_the_background_check_reports_a_mismatch_until_it_is_repaired(make_cluster):
+def test_the_background_check_finds_a_mismatch_and_the_replica_is_rebuilt(make_cluster):
     cluster = make_cluster(shards=1, plain=True)
-    old, (victim, other) = cluster.primary(), replicas_of(cluster)
+    old, victim = cluster.primary(), replicas_of(cluster)[0]
     with cluster.node_client(old) as client:
         client.set("balance", 100)
     cluster.wait_caught_up()
     write_on_replica_only(cluster, victim, "SET", "balance", 99)
 
     wait_until(lambda: cluster.overview()["verdict"] == "degraded", "the status is degraded")
-    assert f'key "balance" has another value on {victim} than on {old}' in cluster.overview()["reason"]
     events = [event.message for event in read_history(cluster.launcher) if event.event == "mismatch_found"]
     assert events == [f'Key "balance" has another value on {victim} than on {old}']
 
-    check(cluster)  # after this the replicas know of the mismatch
-    assert cluster.admin.transfer(old, other).accepted
-    cluster.primary(but=old)
-    assert '"balance"' in cluster.overview()["reason"]
-
-    cluster.launcher.pause([victim])
-    with cluster.node_client(other) as client:
-        client.set("balance", 100)
-    shard = check(cluster)
-    assert not shard["complete"] and list(shard["skipped"]) == [victim]
-    assert '"balance"' in cluster.overview()["reason"], "the repair has not been seen on the replica"
-
-    cluster.launcher.resume([victim])
     wait_until(lambda: cluster.overview()["verdict"] == "ok", "the status is ok again")
     assert "mismatch_repaired" in [event.event for event in read_history(cluster.launcher)]
+    assert count_repairs(cluster, victim) == 1
+    assert cluster.admin.transfer(old, victim).accepted
+    with cluster.node_client(cluster.primary(but=old)) as client:
+        assert client.get("balance") == "100"
+
+
+def test_write_that_only_the_primary_has_is_kept_by_the_rebuilt_replicas(make_cluster):
+    cluster = make_cluster(shards=1)
+    old = cluster.primary()
+    cluster.wait_caught_up()
+    with engine_client(cluster, old) as engine:
+        engine.eval("redis.set_repl(redis.REPL_NONE) redis.call('SET', 'unlogged', 'kept')", 0)
+    shard = check(cluster)
+    assert [each["replicas"] for each in shard["mismatches"]] == [replicas_of(cluster)], shard
+    wait_for_repair(cluster, *replicas_of(cluster))
+    assert check(cluster)["mismatches"] == []
+    cluster.launcher.kill([old])
+    with cluster.node_client(cluster.primary(but=old)) as client:
+        assert client.get("unlogged") == "kept"
 
 
 def test_an_encrypted_cluster_writes_no_key_of_a_mismatch_to_disk(make_cluster, tmp_path):
@@ -146,6 +151,5 @@ def test_check_names_the_function_libraries_that_differ(make_cluster):
         done = run_azimuth(cluster.launcher.directory, "check")
         assert done.returncode == 1 and "mismatches in 2 function definitions" in done.stdout
         assert f'function library "extra" has another definition on {victim}' in done.stdout
-        for name in ("changed", "extra"):
-            client.function_load(library(name, 1), replace=True)
+    wait_for_repair(cluster, victim)
     assert run_azimuth(cluster.launcher.directory, "check").returncode == 0

@@ -2,6 +2,7 @@
 
 Only the primary checks. It sends the known mismatches to the replicas with every read, so they survive a
 failover. A mismatch is forgotten only when its key has been compared again on the members that it names.
+A replica that differs is rebuilt (node/repairs.py).
 """
 
 import asyncio
@@ -105,6 +106,7 @@ class ConsistencyChecker:
         """Keep the node from copying the snapshot of a replica that is known to differ."""
         diverged = (node for mismatch in self._known.values() for node in mismatch.replicas)
         self._node.snapshot_copies.diverged = frozenset(diverged)
+        self._node.repairs.keep_orders(self._node.snapshot_copies.diverged)
 
     async def run_in_background(self) -> None:
         """Run the throttled consistency check repeatedly, until cancelled. The check runs only while this
@@ -164,16 +166,24 @@ class ConsistencyChecker:
                 try:
                     await self._compare(members, result, on_demand)
                 finally:
+                    self._order_repairs(result)
                     await members.close()
         except (ReadFailed, ConfigError) as error:  # ConfigError: the certificate cannot be read
             raise CheckInterrupted(f"{node.node_id} cannot run the check: {error}") from None
         result.compared, result.skipped = members.replicas, members.skipped
         self._passes += bool(members.replicas)
 
+    def _order_repairs(self, result: PassResult) -> None:
+        """Have the replicas rebuilt in which a pass has found mismatches that are still known."""
+        found = (each for place, each in result.mismatches.items() if place in self._known)
+        self._node.repairs.order({replica for each in found for replica in each.replicas})
+
     async def _compare(self, members: ShardMembers, result: PassResult, on_demand: bool) -> None:
         def on_mismatch(mismatch: Mismatch) -> None:
             self._remember(mismatch)
             result.mismatches[mismatch.place] = mismatch
+            if not on_demand:  # this pass may take hours, and an operator's pass should list all mismatches
+                self._order_repairs(result)
             if len(result.mismatches) >= MISMATCHES_MAX:
                 result.stopped_early = True
                 raise _EndPass

@@ -210,6 +210,8 @@ class ShardSnapshots:
         # Both are set by node/disk_guard.py.
         self.needs_room = False  # this node's disk is full, or the shard refuses writes for another's
         self.data_bytes: int | None = None  # the size of the data in the engine, while disk space is low
+        # Set by node/repairs.py: the snapshots up to this index have wrong data, so a later copy is wanted.
+        self.replaced_up_to: int | None = None
         self.failures = 0
         self.failures_in_a_row = 0
         self.last_failure = ""
@@ -971,14 +973,15 @@ class ShardSnapshots:
     def _wants_copy(self, snapshot: Snapshot) -> bool:
         """Return whether to download `snapshot`, which is committed here, in place of taking one."""
         replica, newest = self._replica, self.newest
-        if self._forks is None or self.job is not None or self.receiver.busy:
+        replaced = self.replaced_up_to
+        if (self._forks is None and replaced is None) or self.job is not None or self.receiver.busy:
             return False
         if self._host.now_us() < self._no_copy_before_us:
             return False
         covered = max(self._raft.first_index - 1, 0 if newest is None else newest.index)
         return (
-            (replica.serving is Serving.JOURNAL or self._failed_forks > 0)
-            and covered < snapshot.index <= replica.stream.index
+            (replica.serving is Serving.JOURNAL or self._failed_forks > 0 or replaced is not None)
+            and max(covered, replaced or 0) < snapshot.index <= replica.stream.index
             and can_apply(major_minor_of(replica.engine_version), major_minor_of(snapshot.engine_version))
         )
 

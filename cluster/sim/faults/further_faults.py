@@ -17,6 +17,7 @@ EXACT_PROFILES: Final = frozenset(
     }
 )  # fmt: skip
 LATE_REPLY_US_MAX: Final = 600_000  # less than a forwarder waits for a primary
+CHECK_PASS_US_MAX: Final = 1_500_000
 FULL_US_MAX: Final = 600_000
 FAR_CLOCK_US_MAX: Final = 1_500_000
 ROUTER_FAULT_US_MAX: Final = 900_000
@@ -132,6 +133,15 @@ def add_full_nodes(rng: random.Random, config: SimConfig) -> SimConfig:
     if config.plot in EXACT_PROFILES or not (config.plain or config.router):
         return config
     return _with(config, _in_sequence(rng, config, ("full_nodes",), FULL_US_MAX))
+
+
+def add_unlogged_changes(rng: random.Random, config: SimConfig) -> SimConfig:
+    """Return `config` with replicas that are repaired, if it has snapshots, and with scripts that hide a
+    flush, if it is not plain."""
+    kinds = ("mismatch",) * (config.snapshot_bytes > 0) + ("flush_in_script",) * (not config.plain)
+    if config.plot in EXACT_PROFILES or config.leaves_no_doubt or not kinds:
+        return config
+    return _with(config, _in_sequence(rng, config, kinds, CHECK_PASS_US_MAX))
 
 
 def _in_sequence(

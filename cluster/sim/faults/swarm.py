@@ -24,6 +24,7 @@ from azimuth.cluster.sim.faults import (
     restore,
     router_process,
     triggered,
+    unlogged_changes,
 )
 from azimuth.cluster.sim.faults.basic import Undo, nothing
 from azimuth.cluster.sim.faults.first_start import draw_first_start, start_without_volumes
@@ -476,6 +477,8 @@ FAULTS |= {
     "change_passwords": (_all, passwords.change_repeatedly),
     "far_clock": (_one, lambda sim, machines, fault: sim.faults.jump_wall(machines, CENTURY_US)),
     "far_leader_clock": (_leader, lambda sim, machines, fault: sim.faults.jump_wall(machines, CENTURY_US)),
+    "mismatch": (_leader, unlogged_changes.report_mismatch),
+    "flush_in_script": (_leader, unlogged_changes.flush_in_script),
     "full_nodes": (_leader, full_nodes.refuse_forwarders),
     "reset_after_handshake": (_all, handshakes.reset_after_handshake),
     "pause_in_handshake": (_all, handshakes.pause_in_handshake),

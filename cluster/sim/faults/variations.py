@@ -38,6 +38,7 @@ VARIATIONS: Final[tuple[Variation, ...]] = (
     Variation("late answers", 0.2, further_faults.add_late_answers),
     Variation("router faults", 0.6, further_faults.add_router_faults),
     Variation("full nodes", 0.3, further_faults.add_full_nodes),
+    Variation("unlogged changes", 0.1, further_faults.add_unlogged_changes),
     Variation("final crash loop", 0.5, further_faults.add_final_engine_crashes),
     Variation("password changes", 0.8, further_faults.add_password_changes),
     Variation("bursts", 0.5, inputs.add_bursts),

@@ -7,7 +7,14 @@ from azimuth.cluster.engine.protocol import DATABASES
 from azimuth.cluster.sim.model.keyspace import integer
 from azimuth.cluster.sim.model.lane import LaneHost, ModelLane, full_name
 from azimuth.cluster.sim.model.replies import NULL_ARRAY, OK, Push, Refused, Reply, Status, wrong_arity
-from azimuth.cluster.sim.model.scripts import PUSH_UNDECLARED, SCRIPTS, check_undeclared_key, has_key_guard
+from azimuth.cluster.sim.model.scripts import (
+    CALL_BY_NAME_MARK,
+    PUSH_UNDECLARED,
+    SCRIPTS,
+    call_by_name,
+    check_undeclared_key,
+    has_key_guard,
+)
 
 
 def _ping(engine: LaneHost, lane: ModelLane, argv: list[bytes]) -> Reply:
@@ -170,6 +177,8 @@ def _eval(engine: LaneHost, lane: ModelLane, argv: list[bytes]) -> Reply:
     if not engine.is_primary and argv[0].lower() != b"eval_ro":
         raise Refused("READONLY You can't write against a read only replica.")
     text, keys, args = engine.scripts[digest], argv[3 : 3 + count], argv[3 + count :]
+    if CALL_BY_NAME_MARK in text:
+        return call_by_name(text, engine.call, args[0])
     if has_key_guard(text):
         check_undeclared_key(keys, args, engine.users.failover_arguments.get(lane.user, ()))
         text = PUSH_UNDECLARED
@@ -178,7 +187,7 @@ def _eval(engine: LaneHost, lane: ModelLane, argv: list[bytes]) -> Reply:
 
 def _load_script(engine: LaneHost, text: bytes) -> bytes:
     """Add a script to the engine's cache, and return its digest."""
-    if text not in SCRIPTS and not has_key_guard(text):
+    if text not in SCRIPTS and not has_key_guard(text) and CALL_BY_NAME_MARK not in text:
         raise Refused("ERR the model has no twin of this script")
     digest = hashlib.sha1(text, usedforsecurity=False).hexdigest().encode()
     engine.scripts[digest] = text

@@ -27,6 +27,18 @@ PUSH_UNDECLARED: Final = (
     b"return redis.call('EXISTS', ARGV[1]) == 1 and redis.call('RPUSH', ARGV[1], ARGV[2]) or 0"
     + _UNDECLARED_MARK
 )
+# Calls the command that its first argument names. A node adds its checks to this script.
+CALL_BY_NAME_MARK: Final = b" -- call by name"
+CALL_BY_NAME: Final = b"return redis.call(ARGV[1])" + CALL_BY_NAME_MARK
+
+
+def call_by_name(text: bytes, call: Call, name: bytes) -> Reply:
+    """Run CALL_BY_NAME, whose text with the node's checks is `text`. Raises Refused if the text registers a
+    refusal for the command `name` (lua/script/refusal.lua). The refusal's condition is not evaluated."""
+    refusal = rb"commands = \{[^}]*\['%b'\] = true[^}]*\}, applies = applies, error = \[==\[(.*?)\]==\]"
+    if found := re.search(refusal % re.escape(name.lower()), text):
+        raise Refused(found[1].decode())
+    return call([name])
 
 
 def _numbered(call: Call, keys: Sequence[bytes], args: Sequence[bytes]) -> Reply:

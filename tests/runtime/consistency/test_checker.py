@@ -4,6 +4,7 @@ import asyncio
 from contextlib import nullcontext
 from itertools import count
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
@@ -48,6 +49,7 @@ def node():
     return SimpleNamespace(
         shard=SimpleNamespace(nodes=()),
         clients=SimpleNamespace(table=None, cluster_enabled=True, is_paused=False),
+        repairs=Mock(),
         snapshot_copies=SimpleNamespace(diverged=frozenset()),
     )
 

@@ -100,6 +100,6 @@ def test_every_further_fault_is_in_several_of_200_seeds():
     seeds = Counter(kind for config in configs for kind in {fault.kind for fault in config.faults})
     for kind in ("kill_between_calls", "replace_several", "late_responses", "late_replies", "pause_router",
                  "starve_router", "restart_router", "full_nodes", "far_clock",
-                 "far_leader_clock"):  # fmt: skip
+                 "far_leader_clock", "mismatch", "flush_in_script"):  # fmt: skip
         assert seeds[kind] >= 3, kind
     assert sum(config.uneven_disks for config in configs) >= 20
