@@ -126,7 +126,8 @@ class ClusterDefinitions(Sequencer):
         elif not self._host.can_record_definitions():
             self._host.execute(words, on_reply)
         else:
-            self._host.execute(command_to_change(Change(words, self.new_stamp())), on_reply)
+            change = Change(words, self.new_stamp())
+            self._host.execute(command_to_change(change, is_from_client=True), on_reply)
 
     def _dump(self, on_reply: OnReply) -> None:
         # An ERR reply would end the retries, but a script's error may be temporary.

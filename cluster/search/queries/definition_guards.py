@@ -3,10 +3,13 @@
 The module accepts these definitions, and fails later: when it scans the existing keys, indexes a write, loads
 a snapshot or frees the index. The definition is in the log by then, so every engine of the shard fails, and
 fails again after each restart. Documents can arrive at any time, so a definition must be safe for all values.
+
+It also corrects a FILTER that the module would apply differently to a loaded snapshot (`exact_filter`).
 """
 
 import re
 from collections.abc import Collection, Sequence
+from itertools import accumulate
 from typing import Final
 
 from azimuth.cluster.errors import Err
@@ -29,6 +32,7 @@ _TOKEN: Final = re.compile(
 )
 # With an M outside this range, the module keeps a null pointer as the graph. A huge DIM overflows its sizes.
 _VECTOR_RANGES: Final = {b"M": range(2, 4_097), b"DIM": range(1, 65_537)}
+_NESTING_MAX: Final = 100  # of the parentheses that `_guarded` looks into
 _TAG_OPTIONS: Final = b"SEPARATOR CASESENSITIVE WITHSUFFIXTRIE INDEXEMPTY INDEXMISSING".split()
 
 
@@ -57,6 +61,46 @@ def check_filter(expression: bytes) -> None:
 def fields_of_filter(expression: bytes) -> set[bytes]:
     """Return the fields that a FILTER uses. The result may also have names from its string literals."""
     return {found[1:].replace(b"\\", b"") for found in _FIELD.findall(expression)}
+
+
+def exact_filter(expression: bytes) -> bytes:
+    """Return a FILTER whose conditions first check that their fields exist, or `expression` if they all do.
+
+    If a condition lacks a field, the first scan skips the document, but a write or a load indexes it.
+    """
+    try:
+        tokens = _split_tokens(expression.strip())
+    except Err:
+        return expression  # `check_filter` reports the error
+    changed = _guarded(tokens, 0)
+    return expression if changed == tokens else b" ".join(changed)
+
+
+def _guarded(tokens: list[bytes], nesting: int) -> list[bytes]:
+    """Return an expression in which each operand of && and || is false if one of its fields is missing."""
+    result: list[bytes] = []
+    checked: set[bytes] | None = {b"@__key"}  # the fields that exist if all operands so far are true
+    start = depth = 0
+    for at, token in enumerate([*tokens, b"||"]):
+        depth += (token == b"(") - (token == b")")
+        if depth == 0 and token in (b"&&", b"||"):
+            operand, start = tokens[start:at], at + 1
+            result += [*_guarded_operand(operand, checked or {b"@__key"}, nesting), token]
+            if checked is not None and len(operand) == 4 and operand[0].lower() == b"exists":
+                checked.add(operand[2])
+            checked = checked if token == b"&&" else None
+    return result[:-1] if depth == 0 else tokens
+
+
+def _guarded_operand(tokens: list[bytes], checked: set[bytes], nesting: int) -> list[bytes]:
+    first = next((at for at, token in enumerate(tokens) if token != b"!"), 0)
+    depths = list(accumulate((token == b"(") - (token == b")") for token in tokens[first:]))
+    if len(depths) > 2 and all(depths[:-1]) and nesting < _NESTING_MAX:  # it is in parentheses
+        return [*tokens[: first + 1], *_guarded(tokens[first + 1 : -1], nesting + 1), tokens[-1]]
+    tested = {field for name, field in zip(tokens, tokens[2:], strict=False) if name.lower() == b"exists"}
+    fields = sorted({token for token in tokens if token[:1] == b"@"} - tested - checked)
+    guards = [token for field in fields for token in (b"exists", b"(", field, b")", b"&&")]
+    return [b"(", *guards, *tokens, b")"] if guards else tokens
 
 
 def _split_tokens(expression: bytes) -> list[bytes]:

@@ -15,6 +15,7 @@ hash, it was created or changed outside Azimuth. Its definition is then reconstr
 """
 
 from collections.abc import Iterable, Sequence
+from functools import partial
 from typing import Any, Final
 
 import msgpack
@@ -27,6 +28,7 @@ from azimuth.cluster.search.queries.definitions import (
     Definitions,
     Index,
     parts_from_info,
+    with_exact_filter,
 )
 from azimuth.cluster.search.queries.plan import Words
 from azimuth.cluster.search.queries.replies import as_map
@@ -39,7 +41,8 @@ _ALTER_NOT_REPLICATED: Final = (
     b"ERR FT.ALTER is refused if its first path is the name of an existing field, because replicas would "
     b"ignore it: add another new field before it in the same command, or create the index with all fields"
 )
-_CHANGE: Final = load_lua(
+_load_change: Final = partial(
+    load_lua,
     __file__,
     "lua/change_definition.lua",
     RECORDS=RECORDS,
@@ -47,6 +50,8 @@ _CHANGE: Final = load_lua(
     PIECE_CHARS=PIECE_CHARS,
     PIECE_END=PIECE_CHARS - 1,
 )
+_CHANGE: Final = _load_change(IS_FROM_CLIENT="false")
+_CLIENT_CHANGE: Final = _load_change(IS_FROM_CLIENT="true")
 
 _READ: Final = load_lua(__file__, "lua/read_definitions.lua", RECORDS=RECORDS)
 
@@ -59,10 +64,14 @@ def as_changed(words: Sequence[bytes]) -> Sequence[bytes]:
     return words[6:] if tuple(words[:2]) == (b"EVAL", _CHANGE) else words
 
 
-def command_to_change(change: Change) -> Words:
-    """Return the command that executes and records `change`. Its reply is that of the changing command."""
+def command_to_change(change: Change, *, is_from_client: bool = False) -> Words:
+    """Return the command that executes and records `change`. Its reply is that of the changing command. A
+    client's change is corrected and checked. The copy of a definition must equal its original instead."""
+    if is_from_client:
+        change = change._replace(words=with_exact_filter(change.words))
     part = msgpack.packb(change.part).hex().encode() if change.part else b""
-    return b"EVAL", _CHANGE, b"0", change.stamp, part, change.words[1].hex().encode(), *change.executed_words
+    script = _CLIENT_CHANGE if is_from_client else _CHANGE
+    return b"EVAL", script, b"0", change.stamp, part, change.words[1].hex().encode(), *change.executed_words
 
 
 def command_to_read(other_names: Iterable[bytes] = ()) -> Words:

@@ -60,7 +60,7 @@ class Change(NamedTuple):
         result."""
         if not self.part:
             return self.words
-        fields_at = _schema_at(self.words) if self.words[0].upper() == b"FT.CREATE" else 4
+        fields_at = _option_at(self.words, b"SCHEMA") if self.words[0].upper() == b"FT.CREATE" else 4
         return *self.words[:fields_at], *definition_guards.without_unsafe_suffix_tries(self.words[fields_at:])
 
 
@@ -107,10 +107,19 @@ class Definitions:
                     yield Change((command, name, *sorted(terms)))
 
 
-def _schema_at(args: Words) -> int:
-    """Return the position of the keyword SCHEMA in FT.CREATE, or the number of words if it is missing."""
+def with_exact_filter(args: Words) -> Words:
+    """Return a client's command with a FILTER that selects the same documents on all members."""
+    at = _option_at(args, b"FILTER") if args[0].upper() == b"FT.CREATE" else len(args)
+    if at + 1 >= len(args) or args[at].upper() != b"FILTER":
+        return args
+    return *args[: at + 1], definition_guards.exact_filter(args[at + 1]), *args[at + 2 :]
+
+
+def _option_at(args: Words, name: bytes) -> int:
+    """Return the position of the option `name` in FT.CREATE, else that of SCHEMA, else the number of
+    words."""
     at = 2
-    while at < len(args) and (option := args[at].upper()) != b"SCHEMA":
+    while at < len(args) and (option := args[at].upper()) not in (name, b"SCHEMA"):
         try:
             at = take(args, at + 1, _CREATE_ARGUMENTS.get(option, 0), option)[1]
         except Err:

@@ -1,6 +1,8 @@
 -- ARGV: the stamp, the new part in hex, the second word of the command in hex, and the command.
 -- luacheck: read globals aliases describe dictionaries is_recorded records_of schema_hash terms text
+-- luacheck: read globals late_name shared_name
 include('helpers.lua')
+include('filter_names.lua')
 include('records.lua')
 local stamp, parts, name_term, command = ARGV[1], ARGV[2], 'n' .. ARGV[3], ARGV[4]:upper()
 local function run(first_term)
@@ -27,9 +29,16 @@ if command == 'FT.ALTER' and before and (ARGV[9] or ''):upper() == 'AS' then
     if text(field[4]) == ARGV[8] then return redis.error_reply('__ALTER_REFUSAL__') end
   end
 end
+local refusal = __IS_FROM_CLIENT__ and command == 'FT.ALTER' and before and late_name(before)
+if refusal then return redis.error_reply(refusal) end
 local records_parts = command == 'FT.CREATE' or before and is_recorded(before)
 local reply = run(is_dictionary and 6 or command == 'FT.SYNUPDATE' and 7)
 if type(reply) == 'table' and reply.err then return reply end
+refusal = __IS_FROM_CLIENT__ and command == 'FT.CREATE' and shared_name(describe(ARGV[5]))
+if refusal then
+  redis.call('FT.DROPINDEX', ARGV[5])
+  return redis.error_reply(refusal)
+end
 if is_alias or is_dictionary then
   local is_gone = command == 'FT.ALIASDEL'
   redis.call(is_gone and 'FT.DICTDEL' or 'FT.DICTADD', is_alias and aliases or dictionaries, name_term)
