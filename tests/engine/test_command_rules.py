@@ -115,6 +115,7 @@ def engines():
     9.1.0, and for the first one with the rules of Redis 7.4.
 
     If valkey-json is not built, RedisJSON without JSON.NUMPOWBY gets its rules, and can run their Lua.
+    RedisBloom without BF.DEBUG stands in for valkey-bloom in the same way.
     """
     with ExitStack() as stack:
 
@@ -124,9 +125,10 @@ def engines():
             return stack.enter_context(engine.connect())
 
         first = start(modules.JSON, modules.BLOOM) if HAS_MODULES else start()
-        second = start(modules.VALKEY_JSON) if modules.VALKEY_JSON else first
+        second = start(modules.VALKEY_JSON, *[modules.BLOOM] * HAS_MODULES) if modules.VALKEY_JSON else first
         last = start(modules.SEARCH) if HAS_MODULES else first
-        commands = [command for command in second.call(b"COMMAND") if command[0].lower() != b"json.numpowby"]
+        marks = (b"json.numpowby", b"bf.debug")  # by which the rules recognize RedisJSON and RedisBloom
+        commands = [command for command in second.call(b"COMMAND") if command[0].lower() not in marks]
         yield [
             EntryPoints(first, CommandTable.from_engine(first.call(b"COMMAND"), together=True)),
             EntryPoints(second, CommandTable.from_engine(commands)),

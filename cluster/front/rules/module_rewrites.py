@@ -49,7 +49,7 @@ def for_protocol(
     """Prepare a replaced command for a client's protocol. Returns the arguments for the Lua, and a function
     that converts its reply, which is that of RESP2, or None."""
     name = args[0].lower().decode()
-    if protocol == 3 and name in ("bf.insert", "cf.insert"):
+    if protocol == 3 and name in ("bf.insert", "cf.insert") and "bf.debug" in table.specs:  # RedisBloom
         return args, partial(change_elements, change=lambda place, one: _BOOLEANS.get(one, one))
     # In RESP3, RedisJSON returns all matches of a legacy path too. valkey-json replies as in RESP2.
     if protocol == 3 and name in _NUMERIC and "json.numpowby" in table.specs:
@@ -80,6 +80,8 @@ def probes(args: Sequence[bytes]) -> list[bytes]:
         return [encode_command([args[0], key, _INVALID, b""]) for key in dict.fromkeys(args[1::3])]
     if args[0].lower() == b"json.set":  # valkey-json takes the invalid path for the name of a new member
         return [encode_command([*args[:2], _INVALID, b""])]
+    if args[0].lower() == b"bf.madd":  # it would add any word as an item
+        return []
     if args[0].lower() == b"json.debug":
         return [encode_command(args[:3])]
     return [encode_command([*args[:2], _INVALID, *(word[:16] for word in args[3:8])])]

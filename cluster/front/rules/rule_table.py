@@ -703,6 +703,22 @@ RULES: Final[tuple[CommandRule, ...]] = (
             _huge_step(f"JSON.SET|JSON.MSET k {_ENDLESS} 1"),
         ),
     ),
+    # -- valkey-bloom --
+    Replacement(
+        name="valkey-bloom insertion of several items",
+        commands=("bf.madd", "bf.insert"),
+        reason="A replica would also add the items that the primary rejects at the filter's memory limit.",
+        exempt=_ABOUT_CALLS,
+        engine=lambda table: not _has_redis_bloom(table),
+        applies=lambda args: len(args) > 3,
+        safe_arity=3,
+        lua=_lua("lua/rewrites/valkey_bloom_items.lua"),
+        uses_helpers=False,
+        examples=(
+            Example("BF.MADD k a b", ("BF.ADD k z",), runs="bf.info"),
+            Example("BF.INSERT k NOCREATE ITEMS a b", ("BF.ADD k z",), runs="bf.info"),
+        ),
+    ),
     # -- RedisBloom; filter_guards.py describes the limits --
     _new_filter(
         name="size of a reserved filter",
