@@ -102,6 +102,13 @@ def check_databases(servers: Sequence[ServerInfo], *, plain: bool) -> None:
         )
 
 
+def check_hash_fields(source: admin_pb2.SourceReply, consequence: str) -> None:
+    """Raise ConfigError, which ends with `consequence`, if the source may replicate hash fields wrongly."""
+    for server in source.servers:
+        if problem := ServerInfo(parse_address(server.address), server.primary_info).wrong_fields_problem:
+            raise ConfigError(f"{problem}. {consequence}")
+
+
 def source_warnings(inspection: Inspection, engines: Sequence[ServerInfo]) -> list[str]:
     """Return a warning, with its remedy, for each property of the source that may make the migration fail,
     repeat its copy or get wrong data."""
@@ -131,8 +138,8 @@ def source_warnings(inspection: Inspection, engines: Sequence[ServerInfo]) -> li
     if faulty := sorted({it.version for it in servers if replicates_expiring_fields_wrongly(it.version)}):
         warnings.append(
             f"{', '.join(faulty)} can replicate a wrong value or expiry time if HINCRBYFLOAT (on Valkey also "
-            "HINCRBY or HSETEX) changes a hash field that expires: if your clients do that, upgrade the "
-            "source first, or use `azimuth snapshot import`"
+            "HINCRBY or HSETEX) changes a hash field that expires: if your clients begin to do that, "
+            "`azimuth replication promote` refuses"
         )
     warnings += _backlog_warnings(servers)
     return warnings + _output_buffer_warnings(inspection)

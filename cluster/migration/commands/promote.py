@@ -15,6 +15,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from azimuth.cluster.errors import AzimuthError, ConfigError
+from azimuth.cluster.migration.commands.preflight import check_hash_fields
 from azimuth.cluster.migration.commands.progress import CatchUpWaiter, wait_until_caught_up
 from azimuth.cluster.migration.commands.report import (
     Goals,
@@ -76,6 +77,7 @@ def promote(
     _check_promotable(report, force=False)
     if (source := target.source()).refused:
         raise ConfigError(f"{source.reason}. Nothing was promoted")
+    check_hash_fields(source, f"Nothing was promoted; {FORCE}")
     waiter = CatchUpWaiter(timeout_s, on_progress)
     earlier = [shard["id"] for shard in report["shards"] if shard["state"] == "promoted"]
     if not earlier:

@@ -48,6 +48,7 @@ def plan_start(target: Target, config: SourceConfig) -> Plan:
     preflight.check_empty({it: engines[it] for it in engines if statuses[it].replication.state not in ACTIVE})
     if running is None:  # later, the first shard sends the source's functions to the others
         preflight.check_no_functions(engines)
+        preflight.check_hash_fields(inspection.reply, "Nothing was started")
     preflight.check_databases(inspection.servers, plain=target.launcher.config.plain)
     warnings = preflight.source_warnings(inspection, list(engines.values()))
     names = {server.slots: server.address for server in inspection.reply.servers}

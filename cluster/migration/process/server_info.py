@@ -2,10 +2,14 @@
 
 import re
 from dataclasses import dataclass
+from typing import Final
 
 from azimuth.cluster.errors import clipped, one_line
+from azimuth.cluster.front.rules.rule_table import replicates_expiring_fields_wrongly
 from azimuth.cluster.migration.link import ServerState
 from azimuth.cluster.migration.process.config import Address
+
+_FIELD_EXPIRY: Final = frozenset({"hexpire", "hexpireat", "hpexpire", "hpexpireat", "hgetex", "hsetex"})
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,6 +65,21 @@ class ServerInfo:
     def needs_rdb_of_valkey_9(self) -> bool:
         """Whether the server is a Valkey with expiring hash fields, which older RDB versions cannot hold."""
         return re.search(r"^db\d+:.*keys_with_volatile_items=[1-9]", self.text, re.M) is not None
+
+    @property
+    def wrong_fields_problem(self) -> str:
+        """A message if this primary may have replicated a hash field wrongly, or "". Its stream does not
+        show that, so the message follows from its version and from INFO commandstats."""
+        called = set(re.findall(r"^cmdstat_(\w+):calls=[1-9]", self.text, re.M))
+        has_expiry = called & _FIELD_EXPIRY or re.search(r"(subexpiry|volatile_items)=[1-9]", self.text)
+        wrong = {"hincrbyfloat", *(("hincrby", "hsetex") if self.field("valkey_version") else ())} & called
+        if not (has_expiry and wrong and replicates_expiring_fields_wrongly(self.version)):
+            return ""
+        return (
+            f"{self.address} has expiring hash fields and has run {', '.join(sorted(wrong)).upper()}, for "
+            f"which {self.version} can replicate a wrong value or expiry time. Upgrade the source to Redis "
+            "7.4.6 or 8.2, or Valkey 9.0.2, and start a new migration; or use `azimuth snapshot import`"
+        )
 
     @property
     def state(self) -> ServerState:

@@ -7,6 +7,7 @@ from typing import Final
 
 import hiredis
 
+from azimuth.cluster.front.rules.rule_table import replicates_expiring_fields_wrongly
 from azimuth.cluster.migration.process.connection import SourceError, SourceRefused
 from azimuth.cluster.migration.process.discovery import Discovery, Server, Slots, slots_text
 from azimuth.cluster.migration.process.lineage import Lineage
@@ -69,7 +70,10 @@ async def _survey_shard(
                 await discovery.sentinel.check_not_monitored(primary.connection, info)
                 await _pause_writes(primary, request.pause_ms)
             info = (await discovery.refresh(primary.connection)).info  # the checks may have taken seconds
-        found.primary_address, found.primary_info = str(info.address), info.text
+            found.primary_address, found.primary_info = str(info.address), info.text
+            if replicates_expiring_fields_wrongly(info.version):  # for `ServerInfo.wrong_fields_problem`
+                counts = await primary.connection.call("INFO", "commandstats")
+                found.primary_info += counts.decode(errors="replace")
         return found, server.owners
 
 
