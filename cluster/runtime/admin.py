@@ -6,7 +6,6 @@ the cluster's certificates.
 """
 
 import asyncio
-import platform
 import re
 from collections.abc import AsyncIterator, Callable
 from contextlib import aclosing, closing
@@ -80,7 +79,7 @@ class AdminService(admin_pb2_grpc.AdminServicer):
         process, reply = self._process, await self._node_admin.Status(admin_pb2.StatusRequest())
         of_process = admin_pb2.StatusReply(
             engine_pid=process.engine_pid,
-            engine_platform="" if process.engine is None else f"{platform.system()} {platform.machine()}",
+            engine_platform=process.transport.platform,
             isolated_from=process.isolated_from,
             uptime_ms=(process.now_us() - process.started_us) // 1000,
             counters=process.counters(),

@@ -16,6 +16,7 @@ Rules:
 import asyncio
 import hashlib
 import os
+import platform
 import random
 import secrets
 import socket
@@ -303,6 +304,9 @@ class NodeProcess:
         self.layout = LayoutFile(self.data, self.config.topology, self.spec, self.log, in_thread)
         self.node.restore_members(self.layout.load())
         self.node.roster.on_records_changed.add(self.layout.save)
+        self.transport.platform = (
+            "" if self.spec.journal_only else f"{platform.system()} {platform.machine()}"
+        )
         self.transport.announced = self.spec.announce_host, self.spec.announce_port
         self.transport.on_announced.add(self.node.on_announced)
         self.transport.handshake_owner = self.node

@@ -235,8 +235,8 @@ def mixed_platform_warnings(shards: Sequence[Mapping[str, Any]]) -> list[str]:
     """Return a warning for each shard whose engines run on different platforms. Each shard is as in
     `azimuth status --json`."""
     return [
-        f"shard {shard['id']} runs on {' and '.join(platforms)}, so a failover can change computed floats: "
-        "move its nodes to one platform with `azimuth node replace NODE --host HOST`"
+        f"shard {shard['id']} runs on {' and '.join(platforms)}, whose computed floats can differ, so those "
+        "nodes refuse each other: move them to one platform with `azimuth node replace NODE --host HOST`"
         for shard in shards
         if len(platforms := sorted({node.get("platform") for node in shard["nodes"]} - {None})) > 1
     ]

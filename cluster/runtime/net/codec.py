@@ -22,7 +22,7 @@ from google.protobuf.message import DecodeError
 from azimuth.cluster import previous_release
 from azimuth.cluster.access.acl import decode as decode_access
 from azimuth.cluster.az.topology import HOST_PATTERN, PORT_MAX
-from azimuth.cluster.errors import AzimuthError
+from azimuth.cluster.errors import AzimuthError, clipped, one_line
 from azimuth.cluster.front.protocol.command_table import CHANGING
 from azimuth.cluster.raft.membership import decode_membership
 from azimuth.cluster.raft.messages import (
@@ -124,6 +124,7 @@ class Hello:
     lease_ms: int = 0  # see `LeaseTiming`
     heartbeat_ms: int = 0
     disk_states: bytes = b""  # see node/disk_states.py
+    platform: str = ""  # of the sender's engine, such as "Linux x86_64"; "" if it has none
 
 
 @dataclass(frozen=True, slots=True)
@@ -491,6 +492,7 @@ def _hello(hello: pb.Hello) -> Hello:
         lease_ms=hello.lease_ms,
         heartbeat_ms=hello.heartbeat_ms,
         disk_states=hello.disk_states,
+        platform=clipped(one_line(hello.platform)),
     )
 
 

@@ -61,6 +61,7 @@ from azimuth.cluster.runtime.net.resolver import Resolver
 from azimuth.cluster.runtime.net.tls_layer import Tls, TlsLayer
 from azimuth.cluster.shard.messages import PeerMessage
 from azimuth.cluster.shard.routing.gossip import Gossip
+from azimuth.cluster.shard.routing.members import shard_of
 from azimuth.cluster.system.security.tls import ADMIN, Identity, Reloaded, identity, names_of
 from azimuth.cluster.types import Log, NodeId, Subscribers
 from azimuth.cluster.version import OLDEST_VERSION, too_old
@@ -287,6 +288,7 @@ class PeerTransport:
         self._founder_id = founder_id
         self._check_founder = check_founder
         self.announced = ("", 0)  # this node's announce_host and announce_port, sent in every hello
+        self.platform = ""  # of this node's engine, sent in every hello; "" if it has none
         self.handshake_owner: HandshakeOwner | None = None  # the node is created after the port is bound
         self.on_announced = Subscribers[[NodeId, str, int]]()
         self.on_linked = Subscribers[[NodeId]]()  # a new link to the peer is up
@@ -593,6 +595,7 @@ class PeerTransport:
             lease_ms=lease_ms,
             heartbeat_ms=heartbeat_ms,
             disk_states=own.disk_states,
+            platform=self.platform,
         )
         return encode_hello(hello)
 
@@ -600,8 +603,9 @@ class PeerTransport:
         """Validate a peer's handshake message, and return it.
 
         Raises ProtocolError if `frame` is not a handshake. Raises _Refused if the protocol version, cluster
-        id, node ids or session id are wrong. Also raises _Refused if the peer is too old, or if the two
-        nodes' Raft logs come from separate bootstraps of the shard.
+        id, node ids or session id are wrong. Also raises _Refused if the peer is too old, if the two
+        nodes' Raft logs come from separate bootstraps of the shard, or if their engines would compute
+        different floats from the same log.
         """
         hello = frame.hello
         if hello is None or frame.messages or frame.sequence != 0:
@@ -618,6 +622,11 @@ class PeerTransport:
             raise _Refused(f"{hello.from_node} answered in place of {peer}, or in another session")
         if hello.version < OLDEST_VERSION:
             raise _Refused(too_old(peer))
+        if len({self.platform, hello.platform} - {""}) > 1 and shard_of(peer) == shard_of(self._node_id):
+            raise _Refused(
+                f"{peer} runs on {hello.platform} and {self._node_id} on {self.platform}, so they could "
+                "compute different floats: run all nodes of a shard on one platform"
+            )
         if reason := self._check_founder(peer, hello.founder_id):
             raise _Refused(reason)
         return hello

@@ -415,7 +415,7 @@ class SlotUpdate(_message.Message):
     def __init__(self, ownership: _Optional[bytes] = ...) -> None: ...
 
 class Hello(_message.Message):
-    __slots__ = ("protocol_version", "cluster_id", "from_node", "to_node", "session", "founder_id", "announce_host", "announce_port", "node_token", "features", "lease_ms", "heartbeat_ms", "version", "disk_states")
+    __slots__ = ("protocol_version", "cluster_id", "from_node", "to_node", "session", "founder_id", "announce_host", "announce_port", "node_token", "features", "lease_ms", "heartbeat_ms", "version", "disk_states", "platform")
     PROTOCOL_VERSION_FIELD_NUMBER: _ClassVar[int]
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     FROM_NODE_FIELD_NUMBER: _ClassVar[int]
@@ -430,6 +430,7 @@ class Hello(_message.Message):
     HEARTBEAT_MS_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
     DISK_STATES_FIELD_NUMBER: _ClassVar[int]
+    PLATFORM_FIELD_NUMBER: _ClassVar[int]
     protocol_version: int
     cluster_id: str
     from_node: str
@@ -444,7 +445,8 @@ class Hello(_message.Message):
     heartbeat_ms: int
     version: int
     disk_states: bytes
-    def __init__(self, protocol_version: _Optional[int] = ..., cluster_id: _Optional[str] = ..., from_node: _Optional[str] = ..., to_node: _Optional[str] = ..., session: _Optional[int] = ..., founder_id: _Optional[int] = ..., announce_host: _Optional[str] = ..., announce_port: _Optional[int] = ..., node_token: _Optional[bytes] = ..., features: _Optional[_Iterable[str]] = ..., lease_ms: _Optional[int] = ..., heartbeat_ms: _Optional[int] = ..., version: _Optional[int] = ..., disk_states: _Optional[bytes] = ...) -> None: ...
+    platform: str
+    def __init__(self, protocol_version: _Optional[int] = ..., cluster_id: _Optional[str] = ..., from_node: _Optional[str] = ..., to_node: _Optional[str] = ..., session: _Optional[int] = ..., founder_id: _Optional[int] = ..., announce_host: _Optional[str] = ..., announce_port: _Optional[int] = ..., node_token: _Optional[bytes] = ..., features: _Optional[_Iterable[str]] = ..., lease_ms: _Optional[int] = ..., heartbeat_ms: _Optional[int] = ..., version: _Optional[int] = ..., disk_states: _Optional[bytes] = ..., platform: _Optional[str] = ...) -> None: ...
 
 class Frame(_message.Message):
     __slots__ = ("hello", "session", "sequence", "messages")

@@ -316,6 +316,31 @@ async def test_nodes_of_different_clusters_refuse_each_other_and_log_why() -> No
         await b.transport.close()
 
 
+@pytest.mark.parametrize(
+    ("peer", "platform", "is_refused"),
+    [
+        (B, "Linux aarch64", True),
+        (B, "Linux x86_64", False),
+        (B, "", False),
+        ("0002-001", "Linux aarch64", False),
+    ],
+    ids=["other platform", "same platform", "no engine", "other shard"],
+)
+async def test_members_whose_engines_run_on_different_platforms_refuse_each_other(peer, platform, is_refused):
+    ports = dict(zip((A, peer), free_ports(2), strict=True))
+    a, b = Peer(A, ports), Peer(peer, ports)
+    a.transport.platform, b.transport.platform = "Linux x86_64", platform
+    await a.transport.start()
+    await b.transport.start()
+    try:
+        await until(lambda: a.log.count("peer_refused_us") or a.transport.connected(peer))
+        assert a.transport.connected(peer) != is_refused
+        assert any("on one platform" in str(fields) for _, fields in a.log.events) == is_refused
+    finally:
+        await a.transport.close()
+        await b.transport.close()
+
+
 async def test_garbage_after_the_hello_ends_only_that_stream() -> None:
     ports = two_ports()
     b = Peer(B, ports)
