@@ -64,4 +64,33 @@ MUTANTS = (
         new="if false and",
         test=f"{_CALLS}::test_forbidden_call_changes_nothing_however_it_is_reached[valkey-call-EVAL]",
     ),
+    Mutant(
+        why="a FILTER indexes a document without its field after a load, but not in the first scan",
+        file="cluster/search/queries/definition_store.py",
+        old="change = change._replace(words=with_exact_filter(change.words))",
+        new="pass",
+        test="tests/search/test_exact_filters.py::test_missing_field_has_one_meaning",
+    ),
+    Mutant(
+        why="a batch is logged with the items that a full valkey-bloom filter has rejected",
+        file="cluster/front/rules/lua/rewrites/valkey_bloom_items.lua",
+        old="math.min(room_in(words[2]), 4000)",
+        new="4000",
+        test="tests/engine/test_valkey_bloom.py",
+    ),
+    Mutant(
+        why="members on different platforms form one shard",
+        file="cluster/runtime/net/peer_transport.py",
+        old="platform=self.platform,",
+        new="",
+        test="tests/runtime/net/test_peer_transport.py::"
+        "test_members_whose_engines_run_on_different_platforms_refuse_each_other",
+    ),
+    Mutant(
+        why="a migration follows a source that replicates expiring hash fields wrongly",
+        file="cluster/migration/commands/preflight.py",
+        old="if problem := primary.wrong_fields_problem:",
+        new="if problem := None:",
+        test="tests/migration/commands/test_preflight.py",
+    ),
 )

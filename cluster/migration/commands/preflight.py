@@ -9,6 +9,7 @@ from azimuth.cluster.engine.info import dataset_bytes
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.front.protocol.command_table import PLAIN_DATABASES
 from azimuth.cluster.front.rules.rule_table import replicates_expiring_fields_wrongly
+from azimuth.cluster.migration.commands.report import goals_of
 from azimuth.cluster.migration.commands.target import Target
 from azimuth.cluster.migration.process.config import Address, SourceConfig, parse_address
 from azimuth.cluster.migration.process.server_info import ServerInfo
@@ -104,8 +105,8 @@ def check_databases(servers: Sequence[ServerInfo], *, plain: bool) -> None:
 
 def check_hash_fields(source: admin_pb2.SourceReply, consequence: str) -> None:
     """Raise ConfigError, which ends with `consequence`, if the source may replicate hash fields wrongly."""
-    for server in source.servers:
-        if problem := ServerInfo(parse_address(server.address), server.primary_info).wrong_fields_problem:
+    for primary in goals_of(source).values():
+        if problem := primary.wrong_fields_problem:
             raise ConfigError(f"{problem}. {consequence}")
 
 

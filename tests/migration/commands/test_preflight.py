@@ -44,7 +44,7 @@ def test_source_that_replicates_expiring_fields_wrongly_gets_a_warning(info, is_
 )
 def test_source_that_may_have_replicated_a_field_wrongly_is_refused(info, is_refused):
     reply = admin_pb2.SourceReply(
-        servers=[{"address": "127.0.0.1:1", "primary_info": info.replace(" ", "\r\n")}]
+        servers=[{"primary_address": "127.0.0.1:1", "primary_info": info.replace(" ", "\r\n")}]
     )
     with pytest.raises(ConfigError, match="Upgrade the source") if is_refused else nullcontext():
         check_hash_fields(reply, "Nothing was started")
