@@ -53,7 +53,7 @@ MUTANTS = (
     Mutant(
         why="a client with BCAST stays connected although the log cannot name all changed keys",
         file="cluster/forwarder/caches/broadcasts.py",
-        old="if position.follows_loss and INCOMPLETE in changes.keys:",
+        old="if position.follows_loss and INCOMPLETE_MARK in changes.keys:",
         new="if False:",
         test="tests/node/test_cluster_caches.py::test_connection_is_closed_if_the_log_cannot_name_the_keys",
     ),

@@ -197,8 +197,8 @@ MUTANTS = (
     Mutant(
         why="a write runs although clients are paused",
         file="cluster/native/c/route.c",
-        old="if (front->policy.holds_commands)",
-        new="if (false)",
+        old="if (front->policy.holds_commands ||",
+        new="if (",
         test=GUARANTEES + "test_write_waits_while_clients_are_paused",
     ),
     Mutant(

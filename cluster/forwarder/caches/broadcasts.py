@@ -14,7 +14,7 @@ from typing import Final
 from azimuth.cluster.forwarder.forwarder import Forwarder
 from azimuth.cluster.forwarder.forwarding_lane import ForwardingLane
 from azimuth.cluster.front.clients.client_errors import call_for
-from azimuth.cluster.front.commands.changed_keys import INCOMPLETE, encode_query, parse_changes
+from azimuth.cluster.front.commands.changed_keys import INCOMPLETE_MARK, encode_query, parse_changes
 from azimuth.cluster.front.commands.tracking_redirect import invalidation_of
 from azimuth.cluster.front.forwarding.forwarded import Forwarded, RequestKind
 from azimuth.cluster.front.lanes.lane import ClientLane, ReplyTo
@@ -128,7 +128,7 @@ class Broadcasts:
         position.asked_on = None
         if (changes := parse_changes(reply)) is not None:
             position.index, position.is_behind, position.overdue_sweeps = changes.position, False, 0
-            if keys := [key for key in changes.keys if key != INCOMPLETE]:
+            if keys := [key for key in changes.keys if key != INCOMPLETE_MARK]:
                 session.push(b"".join(map(invalidation_of, keys)))
-            if position.follows_loss and INCOMPLETE in changes.keys:
+            if position.follows_loss and INCOMPLETE_MARK in changes.keys:
                 self._close(session)

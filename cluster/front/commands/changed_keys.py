@@ -16,7 +16,7 @@ from azimuth.cluster.front.protocol.resp import (
 )
 
 CHANGES: Final = b"AZIMUTH.CHANGES"
-INCOMPLETE: Final = b"azimuth.incomplete"  # the last of the keys, if others may have changed too
+INCOMPLETE_MARK: Final = b"azimuth.incomplete"  # the last of the keys, if others may have changed too
 
 
 class Changes(NamedTuple):

@@ -16,7 +16,7 @@ from itertools import islice
 from typing import Final, NamedTuple
 
 from azimuth.cluster.access.access_string import split_selectors
-from azimuth.cluster.front.commands.changed_keys import INCOMPLETE, Changes
+from azimuth.cluster.front.commands.changed_keys import INCOMPLETE_MARK, Changes
 from azimuth.cluster.front.lanes.lane import ClientLane, ReplyTo
 from azimuth.cluster.front.protocol.channel_patterns import PATTERN_BYTES_MAX, can_match_exactly, matches
 from azimuth.cluster.front.protocol.resp import encode_command
@@ -55,7 +55,7 @@ class _Query(NamedTuple):
                 found += [key for key in step if any(_allows(pattern, key) for pattern in self.patterns)]
                 yield True
         if not self.lane.closed:
-            self.on_done(Changes(self.position, found if is_complete else [*found, INCOMPLETE]).encode())
+            self.on_done(Changes(self.position, found if is_complete else [*found, INCOMPLETE_MARK]).encode())
         yield True
 
 

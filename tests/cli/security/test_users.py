@@ -56,7 +56,7 @@ def test_change_names_the_nodes_that_still_accept_the_previous_users(monkeypatch
     monkeypatch.setattr(command, "change_access", lambda *_: Changed(Access(), ("0001-001",)))
     ended = CliRunner().invoke(cli, ["user", "delete", "alice"], catch_exceptions=False)
     assert (ended.exit_code, ended.stdout) == (3, "user alice: gone (not yet on 0001-001)\n")
-    assert "still accepts the previous users" in ended.stderr
+    assert "may still accept the previous users" in ended.stderr
     ended = CliRunner().invoke(cli, ["user", "delete", "alice", "--json"], catch_exceptions=False)
     assert (ended.exit_code, json.loads(ended.stdout)["behind"]) == (3, ["0001-001"])
 
