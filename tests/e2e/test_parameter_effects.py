@@ -7,9 +7,11 @@ from types import SimpleNamespace
 import pytest
 import redis
 
+from azimuth.cluster.front.commands.parameters import PARAMETERS
 from azimuth.cluster.service.operations import Task, set_parameters
 from tests.support.programs import run_azimuth
 from tests.support.running_cluster import RunningCluster
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.nightly]
 
@@ -48,3 +50,19 @@ def test_up_compares_retention_with_the_value_in_effect(make_cluster: Callable[.
     run_azimuth(directory, "snapshot", "schedule", "--retention-days", "3").check_returncode()
     run_azimuth(directory, "up", "--retention-days", "3").check_returncode()
     assert "has --retention-days 3, not 0" in run_azimuth(directory, "up", "--retention-days", "0").stderr
+
+
+def test_config_set_takes_the_parameters_of_the_command_and_refuses_a_clamped_value(make_cluster) -> None:
+    cluster = make_cluster(plain=True)
+    node = cluster.launcher.node(cluster.primary("0001"))
+    with redis.Redis(node.host, node.port, decode_responses=True) as client:
+        client.config_set("maxmemory", "20mb", "hll-sparse-max-bytes", 1)
+        assert client.config_get("hll*") == {"hll-sparse-max-bytes": "1"}
+        client.pfadd("sparse", "a")
+        assert client.strlen("sparse") < 3000, "the parameter has not reached the engine"
+        for name, parameter in PARAMETERS.items():
+            client.config_set(name, parameter.default)
+        wait_until(lambda: client.info("memory")["maxmemory"] > 20 << 20, "it is auto again")
+        with pytest.raises(redis.ResponseError, match="between 1 and 500"):
+            client.config_set("hz", 9999)
+        assert client.config_get("hz") == {"hz": "10"}
