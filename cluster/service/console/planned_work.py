@@ -6,15 +6,14 @@ other nodes, so a real failure during the job is still shown. If they are health
 
 from typing import Any, Final
 
-from azimuth.cluster.az.topology import Topology
-from azimuth.cluster.control.local.status import judge
+from azimuth.cluster.control.local.status import PolledStatus, judge
 from azimuth.cluster.operations.node_status import SERVING_ROLES
 from azimuth.cluster.service.records import Job
 
 _ALL_NODES: Final = {"create": "starting", "start": "starting", "stop": "stopping", "delete": "stopping"}
 
 
-def allow_for_planned_work(cluster: dict[str, Any], topology: Topology, job: Job | None) -> None:
+def allow_for_planned_work(cluster: dict[str, Any], seen: PolledStatus, job: Job | None) -> None:
     """Adjust `cluster`, a status as in `azimuth status --json`, to the `job` that is running on it."""
     if job is None or cluster["verdict"] == "ok":
         return
@@ -27,8 +26,11 @@ def allow_for_planned_work(cluster: dict[str, Any], topology: Topology, job: Job
         affected = [node for shard in shards if not shard["slots"] for node in shard["nodes"]]
         others = [shard for shard in shards if shard["slots"]]
     elif job.work == "replicas":
-        joining = {node.id for node in topology.nodes if node.joining}
-        state, affected = "starting", [node for node in nodes if node["id"] in joining]
+        joining = {node.id for node in seen.topology.nodes if node.joining}
+        voters = {members.leader.shard: members.membership.voters for members in seen.members}
+        removed = {it.id for it in seen.topology.nodes if it.id not in voters.get(it.shard, [it.id])}
+        state = "starting" if joining else "stopping"
+        affected = [node for node in nodes if node["id"] in joining | removed]
         others = [it | {"nodes": [node for node in it["nodes"] if node not in affected]} for it in shards]
     else:
         return

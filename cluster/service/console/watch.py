@@ -320,7 +320,7 @@ class Watch:
         seen = poll_status(launcher, self._admin)
         now = time.time()
         cluster = describe(launcher, seen)
-        allow_for_planned_work(cluster, seen.topology, job)
+        allow_for_planned_work(cluster, seen, job)
         self._add_figures(cluster, seen, now)
         cluster["authority"] = authority_of(launcher)
         cluster["connection_line"] = connection_line(launcher, cluster)

@@ -207,6 +207,11 @@ def test_changes_of_the_layout_show_no_outage_and_repeat_no_event(browser, url):
         expect_done(page, "Change to 1 shard")
         expect(page.locator(".shard")).to_have_count(1)
         assert events.locator("[data-event^=zone_]").all_inner_texts() == zone_events
+        for item, replicas in (("Add a replica", 3), ("Remove a replica", 2)):
+            expect(page.locator(".health")).to_have_attribute("data-verdict", "ok")
+            page.get_by_role("button", name="More for shard 0001").click()
+            page.get_by_role("menuitem", name=item).click()
+            expect_done(page, f"Shard 0001: change to {replicas} replicas")
         assert [it for it in shown_states(page) if OUTAGE.search(it)] == []
         delete_cluster(page, "shop")
 

@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 from azimuth.cluster.control.local.launcher import Launcher
+from azimuth.cluster.control.local.status import PolledStatus
 from azimuth.cluster.service.console import watch
 from azimuth.cluster.service.console.planned_work import allow_for_planned_work
 from azimuth.cluster.service.console.watch import History, Rates, zones_of
@@ -97,12 +98,12 @@ def test_watch_becomes_idle_until_something_happens(
 
 
 def test_failure_of_another_shard_is_shown_while_a_shard_is_added(root: Path, lay: Lay) -> None:
-    topology = Launcher(lay(root / "shop")).topology
+    seen = PolledStatus(Launcher(lay(root / "shop")).topology, {}, set(), {}, {})
     job = Job(1, "shop", "shards", {"count": 3}, "running", "", 0)
     for down, verdict in (([], "working"), (["az-b"], "degraded")):
         found = cluster(down) | {"verdict": "down"}
         found["shards"][2] = cluster(AZS)["shards"][2] | {"slots": []}
-        allow_for_planned_work(found, topology, job)
+        allow_for_planned_work(found, seen, job)
         assert (found["verdict"], state_of(found, "az-b")) == (verdict, "down" if down else "up")
 
 
