@@ -39,6 +39,7 @@ nav:
       - use/console.md
       - use/memorydb.md
   - Operate:
+      - operate/production.md
       - operate/troubleshooting.md
       - operate/lifecycle.md
       - operate/settings.md
