@@ -178,9 +178,9 @@ def test_reported_loss_before_the_position_of_a_subscriber_is_no_cause(monkeypat
     key, other = stage.key("broadcast"), stage.sim.primary_of("0002")
     stage.cut(other, primary)
     stage.wire(other).send("PUBLISH", key, "lost")
-    stage.go(100 * MS)
-    stage.heal()
     stage.go(4 * SECOND)
+    stage.heal()
+    stage.go(SECOND)
     assert stage.sim.safety.loss_reports.received
     stage.wire(primary).send("SET", key, "later")
     stage.go(100 * MS)
