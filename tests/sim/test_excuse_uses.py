@@ -217,10 +217,11 @@ DIRECTED_RUNS = {
         *at("misdirect", 100), *at("lull", 120, lasts_ms=400), *at("power_cut_all", 300)
     ),
     Excuse.INCOMPLETE_LOG: directed(
-        *at("tear", 900, lasts_ms=100),
-        *at("kill", 800, pick=0.2, lasts_ms=3_000),
+        *at("kill", 0, pick=0.2, lasts_ms=9_000),
+        *at("tear", *range(100, 2_000, 100), pick=0.9, lasts_ms=90, amount=0.9),
+        duration_us=2 * SECOND,
         sector_bytes=64,
-        snapshot_bytes=4_000,
+        snapshot_bytes=1 << 20,
     ),
     Excuse.SECOND_VOTE: directed(
         *at("forget_lost_vote", 100, lasts_ms=900),
