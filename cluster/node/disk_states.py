@@ -8,8 +8,8 @@ its gossip. So a node has a peer's table before it gets a vote request or a vote
 2. A member also begins a generation when it has caught up after a start. That exposes a copy from before the
    start, even if the peer has missed all later entries. Restarts of the copy alone cannot hide it.
 3. If no reachable peer has seen the newer disk, the shard may elect a leader that lacks committed entries.
-   A member that has them sees this from the positions at which the recent terms began. It then ignores
-   entries, votes and snapshots, so that its files stay as they are, and `azimuth status` reports it.
+   So members also compare their recent terms (raft/term_history.py), and ignore each other's entries, votes
+   and snapshots if those conflict. The one without a majority keeps its files, and `azimuth status` says so.
 
 The table is saved beside the snapshots, in the background and at most once a second unless a generation
 changes. It belongs to storage format 6, and stays empty until all members can read that.
@@ -28,14 +28,14 @@ from azimuth.cluster.node.host import SnapshotSetup
 from azimuth.cluster.node.part import Part
 from azimuth.cluster.node.settings import ClusterSettings
 from azimuth.cluster.node.shard_version import ShardVersion
-from azimuth.cluster.raft.messages import LogPosition
+from azimuth.cluster.raft.quorum import VoteResult
+from azimuth.cluster.raft.term_history import TermHistory, TermSpan
 from azimuth.cluster.shard.routing.members import shard_of
 from azimuth.cluster.shard.snapshot.store import SnapshotFiles, save_disk_states
-from azimuth.cluster.types import Index, NodeId, Term
+from azimuth.cluster.types import Index, NodeId
 
 FIRST_VERSION: Final = 8  # the first that reads storage format 6
 SAVE_INTERVAL_US: Final = 1_000_000
-TERM_STARTS_MAX: Final = 16
 WAIT_REPORTED_AFTER_US: Final = 1_000_000  # the other voters normally answer much sooner
 
 
@@ -47,20 +47,20 @@ class DiskState(NamedTuple):
     commit_index: int = 0  # the last entry that was both committed and on that disk
 
 
-def encode(states: Mapping[NodeId, DiskState], term_starts: Sequence[LogPosition]) -> bytes:
-    """Encode a table, and the first committed entries of the recent terms in its owner's log."""
-    body: bytes = msgpack.packb([states, term_starts])
+def encode(states: Mapping[NodeId, DiskState], terms: Sequence[TermSpan]) -> bytes:
+    """Encode a table, and the recent terms of its owner's log."""
+    body: bytes = msgpack.packb([states, terms])
     return int(google_crc32c.value(body)).to_bytes(4, "little") + body
 
 
-def decode(data: bytes) -> tuple[dict[NodeId, DiskState], list[LogPosition]]:
+def decode(data: bytes) -> tuple[dict[NodeId, DiskState], list[TermSpan]]:
     """Decode the result of `encode`. Returns an empty table if `data` is empty or damaged."""
     if data and int.from_bytes(data[:4], "little") == google_crc32c.value(data[4:]):
         with suppress(ValueError, TypeError, AttributeError, msgpack.UnpackException):
-            table, starts = msgpack.unpackb(data[4:])
-            if all(type(it) is int and 0 <= it < 1 << 62 for row in (*table.values(), *starts) for it in row):
+            table, terms = msgpack.unpackb(data[4:])
+            if all(type(it) is int and 0 <= it < 1 << 62 for row in (*table.values(), *terms) for it in row):
                 states = {NodeId(node): DiskState(*row) for node, row in table.items()}
-                return states, [LogPosition(*start) for start in starts]
+                return states, [TermSpan(*row) for row in terms]
     return {}, []
 
 
@@ -80,20 +80,25 @@ class DiskStates(Part):
         self._context, self._setup, self._files = context, setup, files
         self._settings, self._version, self._send = settings, version, send
         self._saved = b"" if setup is None else setup.found.disk_states
-        # The table may belong to a lost log, or to a shard that has formed again since.
-        self._states, self._term_starts = decode(b"" if setup is None or setup.recovering else self._saved)
+        self._states, terms = decode(self._saved)
+        self._terms = TermHistory(terms)
         self._own = self._states.get(context.node_id, DiskState())  # its generation may not be durable yet
         self._is_incomplete = setup is not None and setup.is_log_incomplete
         self._cut_end = None if setup is None else setup.cut_end
         self._incomplete_since_us = context.host.now_us()
         self._has_caught_up = self._is_saving = self._is_urgent = False
         self._next_save_us = 0
-        self.lost_index = 0  # if not 0, the shard has replaced this node's committed entries from here on
+        self._conflicts: set[NodeId] = set()  # the peers that have committed other entries than this node
+        self._is_outvoted = False  # the other voters are no majority; this lasts until the process ends
 
     @property
     def announced(self) -> bytes:
         """The table for the shard's members, or nothing while it is empty."""
-        return encode(self._states, self._term_starts) if self._states else b""
+        return encode(self._states, self._terms.spans) if self._states else b""
+
+    def conflicts_with(self, peer: NodeId) -> bool:
+        """Return whether the Raft messages of `peer` could replace entries that this node has committed."""
+        return self._is_outvoted or peer in self._conflicts
 
     def on_raft_created(self) -> None:
         """Give a new Raft state machine what is known about its log. Call this before any message."""
@@ -106,7 +111,10 @@ class DiskStates(Part):
         context = self._context
         if self._files is None or shard_of(sender) != context.shard.id:
             return
-        states, term_starts = decode(data)
+        states, terms = decode(data)
+        self._compare_terms(sender, terms)
+        if self.conflicts_with(sender):
+            return
         for node, state in states.items():
             if node == context.node_id:
                 self._check_own(state)
@@ -114,7 +122,6 @@ class DiskStates(Part):
                 known = self._states.get(node, DiskState())
                 self._is_urgent |= state.generation > known.generation
                 self._states[node] = max(known, state)
-        self._check_committed(term_starts)
         self._save_if_due()
 
     def _check_own(self, remembered: DiskState) -> None:
@@ -139,18 +146,16 @@ class DiskStates(Part):
         context.raft.on_log_incomplete(None)
         self._setup.shell.mark_log_incomplete(True)  # before the next generation replaces the evidence
 
-    def _check_committed(self, term_starts: Sequence[LogPosition]) -> None:
-        """Keep this node's files from now on if a peer has committed other entries than this node has."""
-        context, raft = self._context, self._context.raft
-        if self.lost_index or context.installing:
-            return
-        last = max(raft.commit_index, raft.earlier_commit_index)
-        replaced = [it.index for it in term_starts if it.index <= last and it.term > raft.term_at(last)]
-        if replaced:
-            self.lost_index = min(replaced)
-            context.log.error("committed_entries_lost", first_index=self.lost_index, last_index=last)
-            raft.reclaim_log()
-            context.replica.stop_engine("is stopped, because its log differs from the shard's")
+    def _compare_terms(self, peer: NodeId, terms: Sequence[TermSpan]) -> None:
+        """Record whether `peer`, whose log has `terms`, has committed other entries than this node."""
+        raft = self._context.raft
+        if not self._terms.conflicts_with(terms):
+            self._conflicts.discard(peer)
+            self._terms.learn_elections(terms)
+        elif peer not in self._conflicts:
+            self._conflicts.add(peer)
+            self._context.log.error("committed_entries_differ", peer=peer)
+            self._is_outvoted |= raft.quorum.vote(dict.fromkeys(self._conflicts, False)) is VoteResult.LOST
 
     def on_tick(self, now_us: int) -> None:
         context, raft = self._context, self._context.raft
@@ -175,17 +180,15 @@ class DiskStates(Part):
         self._save_if_due()
 
     def _update_own(self) -> None:
-        """Advance this node's own state and its term starts to what its disk holds now."""
+        """Advance this node's own state and its recent terms to what its disk holds now."""
         raft, own = self._context.raft, self._own
         index = min(raft.commit_index, raft.stable_index)
         self._own = DiskState(own.generation, raft.durable_term, max(own.commit_index, index))
         if self._states.get(raft.node_id, DiskState()).generation == own.generation:
             self._states[raft.node_id] = self._own
-        known_term, found = max(self._term_starts, default=LogPosition()).term, []
-        while index >= raft.first_index and (term := raft.term_at(index)) > known_term:
-            index = raft.log.newest_of_term(index, Term(term - 1))
-            found.append(LogPosition(term, Index(index + 1)))
-        self._term_starts = sorted([*self._term_starts, *found])[-TERM_STARTS_MAX:]
+        self._terms.extend(raft.log, index)
+        if raft.is_leader:
+            self._terms.learn_elections([TermSpan(raft.term, 0, 0, self._context.wall_ms())])
 
     def _save_if_due(self) -> None:
         context, now_us = self._context, self._context.host.now_us()
@@ -195,7 +198,7 @@ class DiskStates(Part):
         if self._is_saving or not (self._is_urgent or now_us >= self._next_save_us):
             return
         peers = {node: state for node, state in self._states.items() if node in context.raft.peers}
-        data = encode(peers | {context.node_id: self._own}, self._term_starts)
+        data = encode(peers | {context.node_id: self._own}, self._terms.spans)
         self._is_urgent = False
         if data != self._saved:
             self._settings.mark_storage_format()  # its file is written first
@@ -217,12 +220,14 @@ class DiskStates(Part):
 
     def problems(self) -> list[str]:
         context, incomplete = self._context, self._context.raft.incomplete_log
-        if self.lost_index:
+        if self._is_outvoted:
             return [
-                f"it has acknowledged writes that its shard has lost (from log entry {self.lost_index}), and "
-                "keeps its files unchanged: stop it, save them with `azimuth snapshot salvage NAME`, and "
-                "start it on an empty disk (docs/operate/recovery.md)"
+                "it has acknowledged writes that its shard has lost, and keeps its files unchanged: stop it, "
+                "save them with `azimuth snapshot salvage NAME`, and start it on an empty disk "
+                "(docs/operate/recovery.md)"
             ]
+        if self._conflicts and context.raft.leader is None:
+            return [f"its acknowledged writes differ from those of {', '.join(sorted(self._conflicts))}"]
         if incomplete is None or context.host.now_us() < self._incomplete_since_us + WAIT_REPORTED_AFTER_US:
             return []
         problem = (

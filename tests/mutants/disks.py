@@ -61,8 +61,15 @@ MUTANTS = (
     Mutant(
         why="a snapshot replaces committed entries that the shard has lost",
         file="cluster/node/node.py",
-        old="elif self.disk_states.lost_index and ",
+        old="elif self.disk_states.conflicts_with(sender) and ",
         new="elif False and ",
+        test=NODE + "test_former_primary_keeps_committed_entries_that_its_shard_has_lost",
+    ),
+    Mutant(
+        why="two histories that have used the same term are taken for one",
+        file="cluster/raft/term_history.py",
+        old="        return len({one.elected_ms, other.elected_ms} - {0}) > 1\n",
+        new="        return False\n",
         test=NODE + "test_former_primary_keeps_committed_entries_that_its_shard_has_lost",
     ),
     Mutant(

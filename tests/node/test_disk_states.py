@@ -6,7 +6,7 @@ import pytest
 from azimuth.cluster.errors import NewerFormat
 from azimuth.cluster.node.disk_states import DiskState, decode, encode
 from azimuth.cluster.node.shard_version import ShardVersion
-from azimuth.cluster.raft.messages import LogPosition
+from azimuth.cluster.raft.term_history import TermSpan
 from azimuth.cluster.shard import settings
 from azimuth.cluster.sim.kernel.disk import SimFile
 from azimuth.cluster.sim.simulation import Simulation
@@ -84,23 +84,29 @@ def test_follower_on_a_disk_that_is_a_moment_old_recovers_from_its_leader():
     assert stage.raft(copied).is_log_complete and not stage.sim.violations
 
 
-@pytest.mark.parametrize("is_compacted", [False, True])
-def test_former_primary_keeps_committed_entries_that_its_shard_has_lost(is_compacted, monkeypatch):
+@pytest.mark.parametrize(("is_compacted", "elections"), [(False, 0), (True, 0), (False, 1), (False, 2)])
+def test_former_primary_keeps_committed_entries_that_its_shard_has_lost(is_compacted, elections, monkeypatch):
+    """After `elections` that the third member has missed, the shard uses their terms again."""
     stage, primary, copied, lagging = settled_stage(2_000)
     stage.kill(lagging)
-    copy = copy_of(copied)  # the third member never sees a later state
+    copies = {it: copy_of(it) for it in (primary, copied)}  # the third member never sees a later state
+    for _ in range(elections):
+        stage.sim.faults.transfer(primary)
+        primary, copied = stage.primary(but=primary), primary
+        stage.go(300 * MS)
     for _ in range(3):
         stage.acked(stage.incr())
     stage.go(2 * SECOND)
     committed = stage.raft(primary).commit_index
     entries = list(stage.raft(primary).entries(committed - 2, committed, 1 << 20))
     stage.kill(primary, copied)
-    put_back(stage, copied, copy)
+    put_back(stage, copied, copies[copied])
     switch_off_checks(stage.sim, monkeypatch)
     stage.start(copied, lagging)
     stage.acked(stage.incr(leader := stage.primary()))
     while is_compacted and stage.raft(leader).first_index <= committed + 1:
         stage.acked(stage.incr(leader))
+    stage.go(SECOND)
     for _ in range(2):
         stage.start(primary)
         stage.go(3 * SECOND)
@@ -139,7 +145,7 @@ def test_settings_file_marks_the_storage_format():
 
 
 def test_damaged_or_malformed_table_counts_as_empty():
-    table = {"0001-001": DiskState(1, 2, 3)}, [LogPosition(2, 1)]
+    table = {"0001-001": DiskState(1, 2, 3)}, [TermSpan(2, 1, 3, 99)]
     data = encode(*table)
     assert decode(data) == table
     damaged = [data[:at] + bytes([data[at] ^ 1]) + data[at + 1 :] for at in range(len(data))]
