@@ -7,6 +7,7 @@ from typing import NamedTuple
 import hiredis
 import pytest
 
+from azimuth.cluster.router.host import CrossSlotMode
 from tests.router.router_world import WorldRouter, unreplicated_world
 from tests.support.node_world import text_code
 
@@ -53,7 +54,8 @@ class Work(NamedTuple):
 def count_work(name, count, monkeypatch):
     """Return the work for one of REQUESTS, as the first request of a connection."""
     world, moved_bytes = unreplicated_world(), 0
-    client, (commands, replies) = WorldRouter(world).client(), REQUESTS[name](count)
+    client = WorldRouter(world, cross_slot=CrossSlotMode.SPLIT).client()
+    commands, replies = REQUESTS[name](count)
 
     class CountingReader(hiredis.Reader):
         def gets(self):
