@@ -592,8 +592,6 @@ class NodeProcess:
             self.log.warning("tick_late", late_ms=late_us // 1000)
         self._last_tick_us = now
         self.node.on_tick(quiesced_us)
-        if self.slow_log is not None:
-            self.slow_log.check_for_stall()
         if not self._serving_after_us and self.node.replica.serving in SERVES:
             self._note_serving(now)
         if now >= self._next_sync_marker_us:

@@ -40,3 +40,19 @@ def test_only_slow_commands_are_reported_with_their_clients() -> None:
         assert core.standing().has_slow is is_slow
         assert core.take_slow() == (report if is_slow else [])
         assert not core.standing().broken
+
+
+def test_commands_behind_the_first_role_of_a_slow_batch_are_reported_too() -> None:
+    core = SteppedCore()
+    core.learn(NativeCommand("get", 2))
+    core.own(b"\xff" * (SLOT_COUNT // 8))
+    core.serve()
+    lane = core.take_wanted_lanes()[0].id
+    core.attach(lane)
+    core.set_policy(Policy(slow_us=SLOW_US))
+    for number in range(10):  # a ROLE follows the eighth of these reads
+        core.receive(core.adopt(), get(b"%d" % number))
+    core.turn(0)
+    core.receive_from_engine(lane, b"$-1\r\n" * 8 + ROLE + b"$-1\r\n" * 2 + ROLE, SLOW_US)
+    core.turn(SLOW_US)
+    assert len(core.take_slow()) == 10

@@ -150,7 +150,6 @@ class SlowClients:
         self, parameters: Callable[[], Mapping[str, str]] = dict, wall_ms: Callable[[], int] = int
     ) -> None:
         self.on_recorded = Subscribers[[Sequence[SlowCommand]]]()
-        self.on_missed = Subscribers[[]]()  # a client's recent slow command has no record
         self.wanting_all: set[object] = set()  # while it has a member, every batch is recorded
         # Searches the clients of large commands that have no record (sender_search.py).
         self.find_senders: (
@@ -217,8 +216,6 @@ class SlowClients:
                 if log == SLOW and now_ms // 1000 - key[1] in RECORD_DELAYS_S
             }
         self._being_read, self._missed_ms = [], missed
-        if missed:
-            self.on_missed.notify()
 
     def attributed(self, log: bytes, entries: Sequence[Entry]) -> list[LoggedCommand]:
         """Return the clients' commands among the `entries` of the engine's `log`, both newest first."""

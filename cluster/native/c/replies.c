@@ -42,9 +42,10 @@ static void note_slow_command(Front *front, const ClientRecord *sender, Slice co
 static void note_if_slow(Front *front, Lane *lane, int64_t now_us) {
     const Replies *replies = &lane->replies;
     uint64_t number = replies->stamped > lane->last_batch_first ? replies->stamped : lane->last_batch_first;
-    bool is_slow = lane->is_working && now_us - lane->works_since_us >= front->policy.slow_us;
+    if (lane->is_working && now_us - lane->works_since_us >= front->policy.slow_us)
+        lane->slow_until = replies->sent;
     lane->works_since_us = now_us;
-    for (; is_slow && number < replies->answered && buffer_size(&front->slow) < SLOW_BYTES_MAX; number++) {
+    for (; number < lane->slow_until && number < replies->answered && buffer_size(&front->slow) < SLOW_BYTES_MAX; number++) {
         const Reply *reply = reply_at(lane, number);
         if (reply->is_done || reply->client->gone)
             continue;

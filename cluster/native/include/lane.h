@@ -136,6 +136,7 @@ struct Lane {
     Buffer out;                 /* flushed and not yet written */
     bool is_working;            /* the engine is executing a batch that cannot block */
     int64_t works_since_us;     /* when the batch was flushed, or its last ROLE was answered */
+    uint64_t slow_until;        /* the replies below this number may have waited for a slow command */
     uint64_t offset_before;     /* the unanswered commands start at or after this replication offset */
     /* From the engine */
     Buffer received;          /* starts at the first unreleased reply */

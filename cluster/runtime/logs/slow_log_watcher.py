@@ -1,9 +1,5 @@
 """Reads the engine's slow log soon after each slow batch, while its senders are still recorded
 (front/session/slow_log.py). A node without slow batches reads nothing.
-
-The native path records a batch only up to its first ROLE, so it can miss a slow command behind other
-commands. Therefore the watcher has everything recorded that arrives at the end of a stall. It looks for
-stalls at each tick, and much more often after a missed command and during `azimuth top`.
 """
 
 from collections.abc import Sequence
@@ -11,7 +7,6 @@ from functools import partial
 from typing import Final
 
 from azimuth.cluster.front.commands.parameters import LOG_LENGTHS
-from azimuth.cluster.front.lanes.lane import SLOW_US
 from azimuth.cluster.front.native.core import SlowCommand
 from azimuth.cluster.front.session.slow_log import ALL_NOTED_BYTES_MAX, SLOW, Entry
 from azimuth.cluster.node.host import Host
@@ -21,8 +16,6 @@ from azimuth.cluster.runtime.valkey.engine import ValkeyEngine
 READ_DELAY_US: Final = 100_000  # so that one read covers many batches
 READ_TIMEOUT_US: Final = 10_000_000  # an engine that has died never answers
 FIRST_COUNT: Final = 8  # a whole log is read only if that many entries are new
-STALL_CHECK_US: Final = 4_000
-WATCH_AFTER_MISS_US: Final = 60_000_000
 
 
 class SlowLogWatcher:
@@ -32,10 +25,9 @@ class SlowLogWatcher:
         self.clients = node.clients.lanes.slow_clients
         self._node, self._engine, self._host = node, engine, host
         self._newest: dict[bytes, Entry] = {}  # of each log, at the last read
-        self._reading_until_us = self._watching_until_us = 0
-        self._is_read_due = self._is_watching = False
+        self._reading_until_us = 0
+        self._is_read_due = False
         self.clients.on_recorded.add(self._on_recorded)
-        self.clients.on_missed.add(partial(self.watch_for_stalls, WATCH_AFTER_MISS_US))
 
     def record_all(self, owner: object, *, is_wanted: bool) -> None:
         """Start or stop recording the fast batches too, on behalf of `owner`."""
@@ -43,26 +35,7 @@ class SlowLogWatcher:
             self.clients.wanting_all ^= {owner}
             self._node.clients.publish_state()
 
-    def check_for_stall(self) -> None:
-        """Have the next batches recorded if the native path has waited long for the engine."""
-        path = self._node.clients.native_path
-        if path is not None and self.clients.logged_us > 0:
-            self.record_all(self, is_wanted=path.waits_since(self._host.now_us() - SLOW_US))
-
-    def watch_for_stalls(self, duration_us: int) -> None:
-        """Check for stalls often enough to notice each slow command, for at least `duration_us`."""
-        self._watching_until_us = max(self._watching_until_us, self._host.now_us() + duration_us)
-        if not self._is_watching:
-            self._watch()
-
-    def _watch(self) -> None:
-        self.check_for_stall()
-        self._is_watching = self._host.now_us() < self._watching_until_us
-        if self._is_watching:
-            self._host.call_later(STALL_CHECK_US, self._watch)
-
     def _on_recorded(self, commands: Sequence[SlowCommand]) -> None:
-        self.record_all(self, is_wanted=False)
         self._plan_read()
 
     def _plan_read(self) -> None:

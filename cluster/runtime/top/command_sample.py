@@ -38,7 +38,6 @@ class CommandSample:
         """Sample the commands for `duration_s`."""
         watcher, info, loop = self._watcher, self._node.clients.info, asyncio.get_running_loop()
         began_s = loop.time()
-        watcher.watch_for_stalls(int(2e6 * duration_s))  # until the next request
         watcher.clients.on_recorded.add(self._on_recorded)
         try:
             while self.seconds < duration_s:

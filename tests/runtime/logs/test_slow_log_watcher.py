@@ -13,11 +13,10 @@ class Watched:
     """A watcher whose engine answers, and whose timers run, only when the test says so."""
 
     def __init__(self):
-        self.entries, self.asked, self.timers, self.is_stalled = [], [], [], False
+        self.entries, self.asked, self.timers = [], [], []
         self.clients = SlowClients(lambda: {"slowlog-log-slower-than": "10000", "slowlog-max-len": "8"})
         front = SimpleNamespace(
             lanes=SimpleNamespace(slow_clients=self.clients),
-            native_path=SimpleNamespace(waits_since=lambda then_us: self.is_stalled),
             publish_state=lambda: None,
         )
         engine = SimpleNamespace(ask=lambda *request: self.asked.append(request))
@@ -76,23 +75,8 @@ def test_more_new_entries_than_the_first_read_returns_all_get_their_client():
 
 def test_watcher_is_silent_without_slow_batches_and_after_the_last_read():
     watched = Watched()
-    watched.watcher.check_for_stall()
     assert not (watched.asked or watched.timers)
     watched.record(b"app", b"GET", b"k")
     watched.run_timers()
     watched.answer()
     assert not (watched.asked or watched.timers)
-
-
-def test_after_a_missed_command_everything_is_recorded_at_the_end_of_a_stall():
-    watched = Watched()
-    watched.log(b"EVAL", b"slow", b"0")
-    watched.record(b"other", b"GET", b"k")
-    watched.run_timers()
-    watched.answer()
-    watched.is_stalled = True
-    assert watched.clients.slow_us() > 0
-    watched.run_timers()
-    assert watched.clients.slow_us() == 0
-    watched.record(b"report-job", b"EVAL", b"slow", b"0")
-    assert watched.clients.slow_us() > 0
