@@ -241,6 +241,10 @@ class SettlementCheck:
             since_us = at_us - IN_TRANSIT_US_MAX
             if reason is CloseReason.TEMPORARY_ERROR and code and error_us >= since_us:
                 return  # the error itself has been checked
+            marks = self.sim.trace.marks
+            has_incomplete_search = marks["invalidations_incomplete"] or marks["changed_keys_unknown"]
+            if reason is CloseReason.CACHE_OUTDATED and has_incomplete_search:
+                return  # the client's cache would otherwise stay stale
             if op is not None:
                 is_for_op = reason.manner is Manner.AFTER_REPLIES and at_us >= op.began_us
                 since_us = op.began_us if is_for_op else min(since_us, op.began_us)
