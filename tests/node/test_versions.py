@@ -7,7 +7,6 @@ import pytest
 from azimuth.cluster.errors import NewerFormat
 from azimuth.cluster.front.commands.routes import decode_report
 from azimuth.cluster.node.records import LogRecords
-from azimuth.cluster.node.shard_version import has_had_leader
 from azimuth.cluster.node.stored_formats import NoopRecord, record_in_noop
 from azimuth.cluster.raft.messages import Entry, EntryKind
 from azimuth.cluster.shard.envelope import Envelope, Tag, decode_envelope
@@ -58,18 +57,6 @@ def test_restarted_nodes_keep_the_version_of_a_member_that_is_down(version: int)
     world.run(SECOND)
     assert down.id not in world.primary().node.peer_versions
     assert world.primary().node.shard_version.committed == version
-
-
-def test_other_shards_learn_that_a_shard_has_had_a_leader() -> None:
-    world, *_ = started(shards=2)
-    settings = world.primary("0002").node.cluster_settings
-    world.run_until(lambda: has_had_leader("0001", settings.values))
-    assert not has_had_leader("0003", settings.values)
-
-
-def test_stored_settings_of_earlier_releases_show_that_a_shard_has_had_a_leader() -> None:
-    values = {"features.0001.completions": "0001-001", "features.00022.operations": ""}
-    assert has_had_leader("0001", values) and not has_had_leader("0002", values)
 
 
 def report_fields() -> dict[str, object]:
