@@ -46,7 +46,11 @@ class ChangeAuthority:
     """A node's `Authority`: it requests confirmations for its clients, and as a primary gives them."""
 
     def __init__(
-        self, context: NodeContext, settings: ClusterSettings, send: Callable[[NodeId, bytes], None]
+        self,
+        context: NodeContext,
+        settings: ClusterSettings,
+        send: Callable[[NodeId, bytes], None],
+        users_age_us: Callable[[], int],
     ) -> None:
         self._context = context
         self._settings = settings
@@ -57,7 +61,7 @@ class ChangeAuthority:
         # The newest answered request to each shard, and the version of the users in the answer
         self._answers: dict[ShardId, tuple[int, int]] = {}
         self.on_answer = Subscribers[[ShardId, Confirmation]]()
-        self.users_age_us: Callable[[], int] = lambda: 0  # staleness.py replaces it
+        self._users_age_us = users_age_us  # see staleness.py
         settings.commit_observers.append(self.on_progress)
 
     # -- permissions -----------------------------------------------------------------------------------------
@@ -163,7 +167,7 @@ class ChangeAuthority:
     def _answer(self, sender: NodeId, number: int) -> None:
         context = self._context
         version, index = context.users.access.version, context.raft.commit_index
-        answer = Confirmation(True, number, version, index, self.users_age_us())
+        answer = Confirmation(True, number, version, index, self._users_age_us())
         if sender == context.node_id:
             self._on_answer(context.shard.id, answer)
         else:

@@ -60,7 +60,6 @@ class Staleness(Part):
         self._reported = False, False  # the staleness of the data and of the users
         self._is_logged = False
         authority.on_answer.add(self._on_answer)
-        authority.users_age_us = self._users_age_us
 
     # -- the state -------------------------------------------------------------------------------------------
 
@@ -99,7 +98,7 @@ class Staleness(Part):
     def _is_in_first_shard(self) -> bool:
         return self._context.shard.id == self._context.topology.shards[0].id
 
-    def _users_age_us(self) -> int:
+    def users_age_us(self) -> int:
         """Return for how long the users of this leader have not been confirmed."""
         return 0 if self._is_in_first_shard else self._context.host.now_us() - self._users_us
 

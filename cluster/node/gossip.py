@@ -40,6 +40,7 @@ class Gossiping(Part):
         settings: ClusterSettings,
         modules: ClusterModules,
         rng: Random,
+        disk_states: Callable[[], bytes],
     ) -> None:
         self._context = context
         self._parameters = parameters
@@ -49,7 +50,7 @@ class Gossiping(Part):
         self._modules = modules
         parameters.memory.on_own_changed.add(self._send_to_members)
         self.copy_ids = CopyIds(self.send_to_all)
-        self.disk_states: Callable[[], bytes] = bytes  # returns the table of node/disk_states.py
+        self._disk_states = disk_states  # returns the table of node/disk_states.py
         self._roll = SilenceTracker()
         self._scripts = ScriptReplication(context, self.send)
         self._newly_connected: set[NodeId] = set()  # members that got no gossip since their handshake
@@ -114,7 +115,7 @@ class Gossiping(Part):
                 Tag.MODULES: self._modules.for_gossip(),
                 **optional,
             }
-        if disk_states := self.disk_states():
+        if disk_states := self._disk_states():
             optional[Tag.DISK_STATES] = disk_states
         return {
             Tag.SETTINGS: self._settings.update(),

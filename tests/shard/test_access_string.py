@@ -8,8 +8,7 @@ import redis
 from azimuth.cluster.access.access_string import checked_access, parse_access
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.system.valkey.binary import find_engine
-from tests.runtime.valkey.test_parameters import accepts_connections
-from tests.support.waiting import wait_until
+from tests.support.waiting import accepts_connections, wait_until
 
 HASH = "ab" * 32
 

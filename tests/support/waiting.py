@@ -1,5 +1,6 @@
 """Polling for tests, with a generous timeout that is scaled to the machine's speed."""
 
+import socket
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -26,3 +27,8 @@ def written_text(path: Path) -> str:
         return path.read_text(encoding="utf-8", errors="replace")
     except FileNotFoundError:
         return ""
+
+
+def accepts_connections(path: Path) -> bool:
+    with socket.socket(socket.AF_UNIX) as probe:
+        return probe.connect_ex(str(path)) == 0

@@ -10,7 +10,7 @@ import pytest
 
 from azimuth.cluster.live.faults.links import ProxyLinks
 from azimuth.cluster.live.faults.proxy import Listener
-from tests.live.faults.test_links import A, B, C, a_topology
+from tests.live.faults.linked_nodes import A, B, C, a_topology
 from tests.support.programs import AZIMUTH
 from tests.support.waiting import wait_until
 

@@ -21,7 +21,6 @@ from pathlib import Path
 import psutil
 import pytest
 
-from azimuth.cluster.az.topology import Topology
 from azimuth.cluster.control.admin_client import AdminClient
 from azimuth.cluster.control.local.launcher import NODE_COMMAND, Launcher
 from azimuth.cluster.control.local.processes import identify, is_alive
@@ -31,22 +30,16 @@ from azimuth.cluster.live.faults.proxy import Listener
 from azimuth.cluster.live.faults.proxy_stream import BUFFER_BYTES_MAX, RETRANSMIT_S, Chunk, Flow, Link, Side
 from azimuth.cluster.live.harness.temporary import TemporaryClusters
 from azimuth.cluster.system.config import ClusterConfig, load
-from azimuth.cluster.types import Az, NodeId
+from azimuth.cluster.types import NodeId
 from tests.live.faults.cut_off import check_replaced_and_follows
+from tests.live.faults.linked_nodes import A, B, C, a_topology
 from tests.support.running_cluster import RunningCluster
-from tests.support.topologies import make_topology
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.nightly
 
-A, B, C = NodeId("a"), NodeId("b"), NodeId("c")
 SOCKET_TIMEOUT_S = 30.0
 ONE_READ = 1 << 18  # the most that the proxy reads from a socket at once
-
-
-def a_topology(port: int = 20_000) -> Topology:
-    azs = [Az("az-a"), Az("az-b"), Az("az-c")]
-    return make_topology(name="links", cluster_id="links", shards=2, azs=azs, base_port=port)
 
 
 class Peers:

@@ -73,6 +73,7 @@ def test_engine_lines_without_a_prefix_get_the_previous_timestamp() -> None:
     assert (stack["message"], stack["timestamp"]) == ("stack:", bug["timestamp"])
 
 
+@pytest.mark.process
 def test_slow_log_has_the_keys_of_commands_but_no_other_arguments() -> None:
     many = [b"MSET", *[b"k", b"secret"] * 15, b"... (10 more arguments)"]
     logged = [[b"SET", b"k\xff", b"secret"], [b"ping"], [b"ROLE"], many]

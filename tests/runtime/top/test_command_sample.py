@@ -10,7 +10,9 @@ from azimuth.cluster.engine.protocol import EXPIRY_PROBE
 from azimuth.cluster.front.native.core import SlowCommand
 from azimuth.cluster.runtime.top.command_sample import RECORDS_PER_PERIOD, CommandSample
 from tests.native.scripted_front import real_table
-from tests.runtime.logs.test_slow_log_watcher import Watched
+from tests.runtime.logs.watched import Watched
+
+pytestmark = pytest.mark.process
 
 ZONE_READ = (("MULTI",), ("EVAL_RO", EXPIRY_PROBE, 1, "hot", 5), ("GET", "hot"), ("EXEC",))
 

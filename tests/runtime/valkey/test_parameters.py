@@ -1,6 +1,5 @@
 """Test the validation of `[engine.parameters]`."""
 
-import socket
 import subprocess
 from contextlib import suppress
 from pathlib import Path
@@ -20,7 +19,7 @@ from azimuth.cluster.front.commands.parameters import (
 from azimuth.cluster.front.protocol.resp import encode_command
 from azimuth.cluster.node.parameters import Parameters
 from azimuth.cluster.system.valkey.binary import find_engine
-from tests.support.waiting import wait_until
+from tests.support.waiting import accepts_connections, wait_until
 
 pytestmark = pytest.mark.process
 
@@ -111,11 +110,6 @@ def test_config_get_returns_stored_parameters_that_the_engine_does_not_have() ->
 def test_automatic_memory_limit_still_protects_the_keys_from_a_new_policy() -> None:
     raw, _ = config_set(node_parameters(), "maxmemory-policy", "allkeys-lru", "maxmemory", "auto")
     assert raw.split(b"\r\n")[6::2] == [b"maxmemory-policy", b"allkeys-lru", b"maxmemory", b"0"]
-
-
-def accepts_connections(path: Path) -> bool:
-    with socket.socket(socket.AF_UNIX) as probe:
-        return probe.connect_ex(str(path)) == 0
 
 
 def test_value_is_accepted_exactly_if_the_engine_accepts_it(tmp_path: Path) -> None:

@@ -107,7 +107,7 @@ def test_zeros_whose_sync_failed_leave_nothing_behind_the_end_of_a_segment(zeroe
     bench.write(1)
     place = bench.writer.hand_off()
     assert place is not None
-    bench.writer.file.write_durable(place.position, b"unfinished" * 100)
+    bench.writer.file.write_durable(place.position, bytes(300) + b"unfinished" * 70)  # its start is missing
     bench.wait()
     bench.disk.fail_syncs = 1
     with pytest.raises(OSError):
