@@ -12,7 +12,7 @@ from azimuth.cluster.sim.operators.commands import run_upgrade
 from azimuth.cluster.sim.operators.platform import Directory, SimPlatform
 from azimuth.cluster.sim.operators.runner import ignore
 from tests.sim.regressions.stage import SECOND
-from tests.sim.test_operators import booted
+from tests.sim.small_cluster import booted
 
 pytestmark = pytest.mark.ci
 

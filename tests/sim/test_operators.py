@@ -20,7 +20,7 @@ from azimuth.cluster.shard.routing.members import Members
 from azimuth.cluster.shard.routing.slot_ownership import Awaited
 from azimuth.cluster.sim import replay
 from azimuth.cluster.sim.faults.swarm import draw_config
-from azimuth.cluster.sim.kernel.config import PlannedCommand, PlannedFault, SimConfig
+from azimuth.cluster.sim.kernel.config import PlannedCommand, PlannedFault
 from azimuth.cluster.sim.kernel.network import Network
 from azimuth.cluster.sim.machine.process import Ending
 from azimuth.cluster.sim.operators.choices import COMMANDS
@@ -32,10 +32,7 @@ from azimuth.cluster.sim.simulation import Simulation
 from azimuth.cluster.slot_moves.context import SlotLedger
 from azimuth.cluster.slot_moves.operations.cancel_moves import cancel_moves
 from tests.sim.regressions.stage import SECOND
-
-SMALL = SimConfig(
-    1, shards=1, replicas=1, starts_empty=True, snapshot_bytes=20_000, resting_keys=6, functions=True
-)
+from tests.sim.small_cluster import SMALL, booted
 
 
 def run(*kinds, **changes):
@@ -138,12 +135,6 @@ def test_half_of_the_seeds_have_operations_and_every_command_is_drawn():
     assert {command.kind for it in runs for command in it.commands} >= {*COMMANDS}
     config = next(it for it in runs if it.commands)
     assert replay.load(replay.dump(config, "azimuth"), "file") == (config, "azimuth")
-
-
-def booted(**changes):
-    sim = Simulation(replace(SMALL, **changes))
-    sim._boot()
-    return sim
 
 
 def first_error(job, sim):
