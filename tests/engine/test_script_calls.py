@@ -25,6 +25,9 @@ CALLERS = [
     "for name, run in pairs(redis) do if name == 'FIELD' then return run(WORDS) end end",
     "return loadstring('return redis.FIELD(...)')(WORDS)",
     "return getmetatable(redis).__index.FIELD(WORDS)",
+    "-- a comment that ends at a carriage return\rreturn redis.FIELD(WORDS)",
+    "local text = 'two \\\r\nlines' return redis.FIELD(WORDS), 'text'",
+    'local text = "two \\\r\nlines" return redis.FIELD(WORDS), "text"',
     "return redis.FIELD(WORDS) --" + "x" * TEXT_BYTES_MAX,
 ]
 FORBIDDEN = ["SELECT 1", "move k 1", "SwapDB 0 1", "COPY k c DB 1", "FLUSHALL", "flushdb ASYNC"]

@@ -17,8 +17,10 @@ from azimuth.cluster.lua_files import LuaTemplate, load_lua
 
 NO_CLUSTER: Final = "Can not run script on cluster, 'no-cluster' flag is set."
 PLACE_SETTING: Final = "availability-zone"  # the only free-text setting that an engine shows in INFO
+# Lua also ends a line at a carriage return, and a backslash in a string escapes both characters of CR LF.
 COMMENT_OR_STRING: Final = (
-    rb"--\[(=*)\[.*?\]\1\]|--[^\n]*|\[(=*)\[.*?\]\2\]|\"(?:\\.|[^\"\\\n])*\"|'(?:\\.|[^'\\\n])*'"
+    rb"--\[(=*)\[.*?\]\1\]|--[^\r\n]*|\[(=*)\[.*?\]\2\]"
+    rb"|\"(?:\\\r\n|\\.|[^\"\\\n])*\"|'(?:\\\r\n|\\.|[^'\\\n])*'"
 )
 # Matches a variable with its fields as `name`. The earlier alternatives skip text that only looks like a
 # name.
