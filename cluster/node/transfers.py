@@ -1,10 +1,13 @@
 """Planned failovers: the choice of the next primary, and the cases in which a leader must hand over."""
 
+from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
 
 from azimuth.cluster.node.context import NodeContext
 from azimuth.cluster.node.health.monitor import HealthMonitor
+from azimuth.cluster.node.maintenance_claims import drained_zones
+from azimuth.cluster.shard.settings import Values
 from azimuth.cluster.types import NodeId
 
 TRANSFER_RETRY_US: Final = 500_000
@@ -16,9 +19,10 @@ UNWRITTEN_US_MAX: Final = 2_000_000
 
 
 class Transfers:
-    def __init__(self, context: NodeContext, health: HealthMonitor) -> None:
+    def __init__(self, context: NodeContext, health: HealthMonitor, settings: Callable[[], Values]) -> None:
         self._context = context
         self._health = health
+        self._settings = settings
         self._next_transfer_us = 0
         self._revert_at_us: int | None = None
         self._unwritten_since_us = 0
@@ -54,12 +58,15 @@ class Transfers:
                 )
             return wanted
         able = raft.successors() if raft.is_leader else candidates
+        drained = drained_zones(self._settings())
+        in_drained_zone = {node.id for node in self._context.shard.nodes if node.az in drained}
         best = min(
             (node for node in able if node in candidates),
             key=lambda node: (
                 node in raft.recovering_peers(),  # it may not campaign
                 self._context.shard_map.health.is_loading(node),
                 self._health.clocks.disagrees(node),
+                node in in_drained_zone,
                 self._health.is_slow(node),
             ),
             default=None,

@@ -136,3 +136,16 @@ def test_upgrade_fails_while_another_directory_has_reserved_nodes(sim, monkeypat
     start(sim, "shard add", directory=sim.operators.directory)
     assert sim.go(10 * SECOND, lambda: waiting)
     assert "shard 0002 is still being added" in run(sim, "upgrade")
+
+
+def test_primary_that_chooses_its_own_successor_avoids_a_drained_zone(sim, monkeypatch):
+    """A primary makes that choice when it is shut down, and for a client's FAILOVER."""
+    monkeypatch.setattr(SimPlatform, "supervised", lambda platform, nodes: list(nodes))
+    monkeypatch.setattr(SimPlatform, "stop", lambda platform, nodes: [])
+    assert not run(sim, "az drain", "az-a")
+    for _ in range(2):
+        sim.go(SECOND, lambda: False)
+        old = sim.primary_of("0001")
+        assert old.node.transfer(None)
+        assert sim.go(10 * SECOND, lambda old=old: sim.primary_of("0001") not in (None, old))
+        assert sim.primary_of("0001").az != "az-a"

@@ -19,6 +19,7 @@ from azimuth.cluster.node.backoff import Backoff
 from azimuth.cluster.node.context import NodeContext
 from azimuth.cluster.node.health.monitor import HealthMonitor
 from azimuth.cluster.node.health.slowness import RATIO, Component
+from azimuth.cluster.node.maintenance_claims import drained_zones
 from azimuth.cluster.node.part import Part
 from azimuth.cluster.node.preferred_region import preferred_region
 from azimuth.cluster.node.setting_names import AUTO_HANDOVER
@@ -69,11 +70,14 @@ class SlowPrimaryHandover(Part):
         return [component for component in slow if component is not Component.DISK]
 
     def _choose_target(self, slow: list[Component]) -> NodeId | None:
-        """Return the most caught-up replica that would do better, if possible in the preferred region."""
+        """Return the most caught-up replica that would do better, if possible outside a drained zone and in
+        the preferred region."""
         context = self._context
         preferred, regions = preferred_region(context, self._settings()), context.topology.regions
         zones = {node.id: node.az for node in context.shard.nodes if not (node.journal_only or node.joining)}
         better = [peer for peer in context.raft.successors() if peer in zones and self._is_better(peer, slow)]
+        drained = drained_zones(self._settings())
+        better = [peer for peer in better if zones[peer] not in drained] or better
         return min(better, key=lambda peer: regions.of(zones[peer]) != preferred, default=None)
 
     def _is_better(self, peer: NodeId, slow: list[Component]) -> bool:
