@@ -5,6 +5,7 @@ import pytest
 from azimuth.cluster.access.acl import Access, User
 from azimuth.cluster.front.commands.parameters import READS_WHEN_DOWN
 from azimuth.cluster.raft.messages import AppendEntries
+from azimuth.cluster.shard.routing.slots import key_slot
 from tests.node.plain_world import PlainWorld
 from tests.node.sharded_world import SECOND, key_of, stop
 from tests.router.router_world import WorldRouter
@@ -203,6 +204,17 @@ def test_router_serves_no_deleted_user_from_a_cut_off_shard():
     world.run(LIMIT_US)
     assert former.closed or outcome(former, f"INCR {key}") in ("CLUSTERDOWN", "REFUSED")
     assert outcome(router.client(), "AUTH former any") in ("LOADING", "WRONGPASS")
+
+
+def test_mset_of_a_router_at_a_stale_primary_gets_a_temporary_error():
+    world = started(shards=2, users=("app",))
+    keys = [key for key in map(str, range(20)) if key_slot(key.encode()) >= 8192]
+    mset = f"MSET {keys[0]} 1 {keys[1]} 2"
+    client = WorldRouter(world, primary_wait_us=2 * SECOND).client()
+    assert [outcome(client, line) for line in ("AUTH app any", mset)] == [b"OK", b"OK"]
+    stop(world, "0001")
+    world.run(LIMIT_US)
+    assert outcome(client, mset) == "CLUSTERDOWN"
 
 
 def test_parameter_does_not_let_a_cut_off_shard_accept_writes():

@@ -5,9 +5,10 @@ and nearly all other commands, because an open connection may belong to a user t
 parameter `cluster-allow-reads-when-down` lifts both rules. Writes still need current users (`Clients.route`).
 """
 
+from contextlib import suppress
 from typing import Final
 
-from azimuth.cluster.errors import ClusterDown, Loading
+from azimuth.cluster.errors import ClusterDown, CrossSlot, Loading
 from azimuth.cluster.front.protocol import command_sets
 from azimuth.cluster.front.protocol.command_table import CommandSpec
 from azimuth.cluster.front.protocol.resp import Command
@@ -42,8 +43,10 @@ def maybe_hold_if_stale(
     needs_data = spec is not None and (spec.is_read or spec.is_about_index or spec.full_name in _NEED_DATA)
     if not (needs_data or state.has_stale_users):
         return False
-    if spec is not None and host.cluster_enabled and (slot := spec.slot(command.args)) is not None:
-        host.route(slot, write=False, readonly=False)
+    if spec is not None and host.cluster_enabled:
+        with suppress(CrossSlot):  # a router's MSET may have keys in several slots
+            if (slot := spec.slot(command.args)) is not None:
+                host.route(slot, write=False, readonly=False)
     try:
         pipeline.wait_for_primary(command)
     except (ClusterDown, Loading) as error:
