@@ -41,7 +41,12 @@ def read_access(platform: Platform) -> Access:
 
 
 def change_access(
-    platform: Platform, action: str, fields: dict[str, Any], on_wait: Callable[[str], None] | None = None
+    platform: Platform,
+    action: str,
+    fields: dict[str, Any],
+    on_wait: Callable[[str], None] | None = None,
+    *,
+    awaits_staleness: bool = True,
 ) -> Changed:
     """Commit a change of users or ACLs, and wait for it to reach the nodes and the routers.
 
@@ -50,7 +55,7 @@ def change_access(
     ConfigError if the change fails. Passwords in the access string apply only if `fields` has none.
 
     If the change can revoke access, also waits until the nodes that lack it have become stale. `on_wait` then
-    gets a description of that wait.
+    gets a description of that wait. A series of changes needs `awaits_staleness` only for its last one.
     """
     if platform.config.durability == "async":
         raise ConfigError("an asynchronous cluster has no users")
@@ -65,7 +70,8 @@ def change_access(
             if not (_lacking(statuses, access) or _may_have_leases(statuses.values())):
                 break
         behind = _behind(nodes, statuses, access)
-        wait_s = _seconds_until_stale(platform, statuses, access) if behind and action in _REVOKING else 0
+        must_wait = awaits_staleness and bool(behind) and action in _REVOKING
+        wait_s = _seconds_until_stale(platform, statuses, access) if must_wait else 0
         if wait_s and on_wait is not None:
             on_wait(f"waiting {wait_s:.0f} s, until {', '.join(behind)} can no longer use the previous users")
         until_s = platform.clock.monotonic() + wait_s

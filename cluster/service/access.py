@@ -9,6 +9,7 @@ them.
 from collections.abc import Iterable
 from contextlib import closing
 from pathlib import Path
+from typing import Any
 
 from azimuth.cluster.access.acl import OPEN_ACCESS
 from azimuth.cluster.access.operations import change_access, read_access
@@ -30,12 +31,14 @@ def apply_acl(registry: Registry, launcher: Launcher, acl: str, gone: Iterable[s
     """Activate the ACL named `acl` in a cluster.
 
     The ACL and its users are first copied from the service's database. Also deletes the users in `gone` from
-    the cluster. Idempotent.
+    the cluster. Only the last change waits until unreachable nodes are stale, so that a failed zone does not
+    delay the others. Idempotent.
     """
     known = read_access(launcher)
+    changes: list[tuple[str, dict[str, Any]]] = []
     if acl == OPEN_ACCESS:
         if not known.is_open:
-            change_access(launcher, "acl apply", {"name": acl})
+            changes.append(("acl apply", {"name": acl}))
     else:
         listed = registry.records.resource("acl", acl)
         if listed is None:
@@ -46,12 +49,12 @@ def apply_acl(registry: Registry, launcher: Launcher, acl: str, gone: Iterable[s
             if user is not None:
                 action = "user update" if name in known.users else "user create"
                 fields = {"name": name, "rules": user["access"], "passwords": user["passwords"]}
-                change_access(launcher, action, fields)
+                changes.append((action, fields))
         action = "acl update" if acl in known.acls else "acl create"
-        change_access(launcher, action, {"name": acl, "users": listed["users"]})
-        change_access(launcher, "acl apply", {"name": acl})
-    for name in sorted(set(gone) & known.users.keys()):
-        change_access(launcher, "user delete", {"name": name})
+        changes += [(action, {"name": acl, "users": listed["users"]}), ("acl apply", {"name": acl})]
+    changes += [("user delete", {"name": name}) for name in sorted(set(gone) & known.users.keys())]
+    for number, (action, fields) in enumerate(changes, 1):
+        change_access(launcher, action, fields, awaits_staleness=number == len(changes))
 
 
 def let_tokens_in(registry: Registry, launcher: Launcher) -> None:
