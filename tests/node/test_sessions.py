@@ -713,7 +713,7 @@ def test_config_set_applies_to_all_nodes(world: World, primary: Member, client: 
 @pytest.mark.parametrize(
     ("words", "expected"),
     [
-        (["appendonly", "yes", "save", ""], "OK"),
+        (["appendonly", "yes", "save", ""], "argument 'appendonly'"),
         (["appendonly", "no"], "argument 'appendonly'"),
         (["timeout", "soon", "maxmemory", "1"], "argument 'timeout'"),
         (["timeout", "soon", "timeout", "5"], "argument 'timeout'"),
@@ -728,7 +728,7 @@ def test_config_set_is_rejected_as_a_whole_if_one_parameter_is_invalid(
 ) -> None:
     primary.node.clients.take_parameters({"timeout": "0", "maxmemory": "0"})
     engine = primary.engine
-    engine.parameters.update({b"dir": b"/data", b"timeout": b"0"})
+    engine.parameters.update({b"dir": b"/data", b"timeout": b"0", b"appendonly": b"no"})
     assert expected in str(client.call("CONFIG", "SET", *words))
     assert b"maxmemory" not in engine.parameters
     assert client.call("CONFIG", "GET", "dir", "timeout") == [b"timeout", b"0"], "other settings are hidden"

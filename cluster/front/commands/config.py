@@ -26,7 +26,7 @@ from azimuth.cluster.front.commands.parameters import (
 from azimuth.cluster.front.lanes.reply_rewriting import Rewrite, change_pairs
 from azimuth.cluster.front.protocol.channel_patterns import matches
 from azimuth.cluster.front.protocol.command_table import as_error_text
-from azimuth.cluster.front.protocol.resp import encode_bulk, encode_command, strict_integer
+from azimuth.cluster.front.protocol.resp import encode_bulk, encode_command
 
 _OK: Final = b"+OK\r\n"
 _NO_OP: Final = (TIMEOUT.encode(), b"0")  # a no-op for CONFIG SET: the engine's timeout is always 0
@@ -93,7 +93,7 @@ def for_engine(words: list[bytes], parameters: Parameters) -> tuple[bytes, Rewri
     if len(words) % 2:
         return encode_command(words), lambda reply: reply  # the engine reports the error
     pairs = list(zip(words[2::2], words[3::2], strict=True))
-    foreign = [word for word, _ in pairs if _name(word) not in {**parameters.values, **parameters.facts}]
+    foreign = [word for word, _ in pairs if _name(word) not in parameters.values]
     if foreign:
         return encode_command([b"CONFIG", b"GET", foreign[0]]), partial(_refusal, name=foreign[0])
     # A parameter may be named twice. Each of its values is validated, and the last one applies.
@@ -106,10 +106,9 @@ def for_engine(words: list[bytes], parameters: Parameters) -> tuple[bytes, Rewri
         except InvalidValue as error:
             text = f"CONFIG SET failed (possibly related to argument '{name}') - {error.engine_text}"
             return _command([]), partial(_unless_refused, Err(text).resp())
-        if name in parameters.values:
-            requested[name] = value
-            if value != AUTO:  # the node computes that limit, and sends it afterwards
-                engine_pairs += [(word, sent.encode()) for sent in table.for_engine({name: value}).values()]
+        requested[name] = value
+        if value != AUTO:  # the node computes that limit, and sends it afterwards
+            engine_pairs += [(word, sent.encode()) for sent in table.for_engine({name: value}).values()]
     if requested.get(POLICY, NO_EVICTION) != NO_EVICTION and requested.get(MAXMEMORY, AUTO) == AUTO:
         # The engine may have a tiny limit to refuse writes, at which the new policy would evict all keys. The
         # node sends the effective limit again afterwards (runtime/memory/engine.py).
@@ -133,22 +132,12 @@ def _unless_refused(error: bytes, reply: bytes) -> bytes:
 
 
 def _checked_value(name: str, value: str, parameters: Parameters) -> str:
-    """Return the canonical form of one value of a CONFIG SET. Raises InvalidValue. A setting that the node
-    manages accepts only its current value, which changes nothing."""
-    if name in PARAMETERS:
-        value = table.canonical_value(name, value)
-        if (applied := parameters.applied_value(name, value)) == value:
-            return value
+    """Return the canonical form of one value of a CONFIG SET. Raises InvalidValue."""
+    value = table.canonical_value(name, value)
+    if (applied := parameters.applied_value(name, value)) != value:
         fault = f"this engine needs at least {applied}"
-    elif parameters.facts[name] in (value, value.lower()):
-        return value
-    elif (
-        name == "maxmemory-clients" and value[-1:] == "%" and (strict_integer(value[:-1].encode()) or 0) > 100
-    ):
-        fault = "percentage argument must be less or equal to 100"
-    else:
-        fault = "can't set immutable config: Azimuth manages it"
-    raise InvalidValue(fault, fault)
+        raise InvalidValue(fault, fault)
+    return value
 
 
 def _refusal(found: bytes, name: bytes) -> bytes:

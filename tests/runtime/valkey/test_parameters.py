@@ -98,6 +98,14 @@ def test_config_set_takes_and_stores_exactly_what_the_command_does(name: str) ->
             assert name.upper().encode() not in raw
 
 
+def test_config_set_refuses_a_managed_setting_even_with_its_current_value() -> None:
+    parameters = node_parameters()
+    parameters.read(complete({}), {"appendonly": "yes"})
+    _, rewrite = config.for_engine([b"CONFIG", b"SET", b"hz", b"20", b"appendonly", b"yes"], parameters)
+    assert b"Azimuth manages it" in rewrite(encode_command([b"appendonly", b"no"]))
+    assert parameters.values["hz"] == "10"
+
+
 def test_config_get_returns_stored_parameters_that_the_engine_does_not_have() -> None:
     parameters = node_parameters()
     config_set(parameters, "tcp-keepalive", "60", "search-query-timeout-ms", "5")
