@@ -6,13 +6,14 @@ from pathlib import Path
 from typing import Any, Final
 
 import click
-from rich.console import Group, RenderableType
+from rich.console import Console, Group, RenderableType
 from rich.live import Live
 from rich.table import Table
 from rich.text import Text
 
 from azimuth.cli.options import dir_option, json_option
 from azimuth.cli.output import make_console, print_json, progress
+from azimuth.cli.terminal import escape_controls
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.local.layout_refresh import refresh_layout
 from azimuth.cluster.control.monitoring.top import Row, Top
@@ -125,14 +126,26 @@ def top(once: bool, seconds: int, count: int, user: str | None, directory: Path,
         elif console.is_terminal and not as_json:
             with Live(Text("sampling…"), console=console, auto_refresh=False) as live:
                 for report in reports():
-                    live.update(top_view(report), refresh=True)
+                    live.update(fitted_view(report, console), refresh=True)
         else:
             for report in reports():
                 show(report)
 
 
-def top_view(report: Mapping[str, Any]) -> RenderableType:
-    """Return the screen for a report of `Top`."""
+def fitted_view(report: Row, console: Console) -> RenderableType:
+    """Return the screen for a report, with as many rows of each list as fit into the terminal."""
+    lists = [name for name in _TABLES if name != "shards"]
+    most = min(max(len(report[name]) for name in lists), console.height)
+    view = top_view(report, is_live=True)
+    for rows in range(most, 0, -1):
+        if len(console.render_lines(view)) <= console.height:
+            break
+        view = top_view(report | {name: report[name][:rows] for name in lists}, is_live=True, has_gaps=False)
+    return view
+
+
+def top_view(report: Mapping[str, Any], *, is_live: bool = False, has_gaps: bool = True) -> RenderableType:
+    """Return the screen for a report of `Top`. A live screen shortens long names instead of wrapping them."""
     parts: list[RenderableType] = []
     for name, (title, *columns) in _TABLES.items():
         table = Table(box=None, padding=(0, 2, 0, 0))
@@ -140,8 +153,12 @@ def top_view(report: Mapping[str, Any]) -> RenderableType:
             heading = title if column == columns[0] else column
             table.add_column(heading, justify="left" if column in _TEXTS else "right", overflow="fold")
         for row in report[name]:
-            table.add_row(*(Text(_CELLS[column](row)) for column in columns))
-        parts += [table if report[name] else Text.assemble((title, "bold"), ": none"), ""]
+            # `Text` would drop some control characters, and measure the others as if they had no width.
+            cells = (escape_controls(_CELLS[column](row)) for column in columns)
+            table.add_row(
+                *(Text(it, no_wrap=is_live, overflow="ellipsis" if is_live else None) for it in cells)
+            )
+        parts += [table if report[name] else Text.assemble((title, "bold"), ": none"), *[""] * has_gaps]
     notes = [
         f"Calls are estimated from a sample of {report['sampled_commands']:,} commands in "
         f"{report['seconds']} s. Slow commands are those of the last minute."

@@ -1,7 +1,8 @@
 """`azimuth top`: combines what all nodes observe (cluster/runtime/top/) into one report.
 
 Each round is one request to every node. Calls are averaged over the last rounds. In each shard one node scans
-for the biggest keys, a replica if there is one, and a finished scan is repeated only after a pause.
+for the biggest keys, a replica if there is one, and a finished scan is repeated only after a pause. A round
+waits for its slowest node, so it omits the nodes that have not answered a short probe.
 """
 
 import math
@@ -20,7 +21,9 @@ from azimuth.cluster.types import NodeId, ShardId
 ROUND_MS: Final = 1000
 ROUNDS_AVERAGED: Final = 5
 RESCAN_AFTER_S: Final = 30.0
-TIMEOUT_S: Final = 15.0
+TIMEOUT_S: Final = 8.0  # a node whose engine hangs answers after seven seconds
+PROBE_TIMEOUT_S: Final = 2.0
+PROBE_SHARE: Final = 0.2  # of the time; the probe of a silent node delays the next round
 Row = dict[str, Any]
 
 
@@ -45,6 +48,8 @@ class Top:
         self._admin, self._count, self._user = admin, count, user
         self._rounds: deque[dict[NodeId, TopReply]] = deque(maxlen=ROUNDS_AVERAGED)
         self._shard_of: dict[NodeId, ShardId] = {}
+        self._answering: set[NodeId] = set()
+        self._probe_due_s = 0.0
         self._scans: dict[ShardId, _Scan] = {}
         self._finished: dict[ShardId, _Scan] = {}
 
@@ -56,6 +61,7 @@ class Top:
     def observe(self, topology: Topology) -> None:
         """Run one round. Raises AzimuthError if no node answers, or if the user does not exist."""
         self._shard_of = {node.id: node.shard for node in topology.nodes if not node.journal_only}
+        self._probe_missing_nodes()
         if not self._rounds:
             self._plan_scans(self._ask(0))
         replies = self._ask(ROUND_MS)
@@ -75,15 +81,23 @@ class Top:
                 self._finished[shard] = scan
         self._plan_scans(replies)
 
+    def _probe_missing_nodes(self) -> None:
+        missing, began_s = sorted(self._shard_of.keys() - self._answering), time.monotonic()
+        if missing and began_s >= self._probe_due_s:
+            self._answering.update(self._admin.statuses(missing, PROBE_TIMEOUT_S))
+            self._probe_due_s = began_s + (time.monotonic() - began_s) / PROBE_SHARE
+
     def _ask(self, duration_ms: int) -> dict[NodeId, TopReply]:
         requests = {
             node: TopRequest(duration_ms=duration_ms, count=self._count, user=self._user)
             for node in self._shard_of
+            if node in self._answering
         }
         for scan in self._scans.values():
             if scan.databases and scan.node in requests:
                 requests[scan.node].database, requests[scan.node].cursor = scan.databases[0], scan.cursor
         replies: dict[NodeId, TopReply] = self._admin.call_each(requests, "Top", TIMEOUT_S)
+        self._answering = set(replies)
         if not replies:
             raise AzimuthError("no node answers, or all run an earlier release: see `azimuth status`")
         if all(reply.lacks_user for reply in replies.values()):
