@@ -5,7 +5,7 @@ import re
 import shlex
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 from azimuth.cluster.control.local.launcher import Launcher
@@ -47,42 +47,50 @@ class TemporaryRouter:
         self._earlier_exits: list[str] = []
         self._is_killed = False
         self._launch(port=0)
+        self._wait_until_listening(lambda: True)
         self.address: tuple[str, int] = self.listening["host"], self.listening["port"]
 
     def _launch(self, port: int) -> None:
         words = [*self._words, *(() if "--port" in self._words else ("--port", str(port)))]
         self.program = Program(f"exec {shlex.join(words)}", self._variables)
-        try:
-            self.listening = self._wait_until_listening()  # the output of --json
-        except BaseException:
-            self.close()
-            raise
+        self.listening: dict[str, Any] = {}  # the output of --json
 
     def kill(self) -> None:
         """Send SIGKILL to the router, as a fault. It stays down until `start` is called."""
         self._earlier_exits, self._is_killed = self._exits(), True
         self.program.kill()
 
-    def start(self) -> None:
-        """Start the router again at its address, if `kill` has ended it. Raises AzimuthError on failure."""
+    def start(self, has_running_node: Callable[[], bool]) -> None:
+        """Start the router again at its address, if `kill` has ended it. Raises AzimuthError on failure.
+
+        A router listens only after a node has answered, so this waits for that only while `has_running_node`.
+        """
         if self._is_killed:
             self._earlier_output = f"{self.output}\n"
             self._launch(self.address[1])
             self._is_killed = False
+        if not self.listening:
+            self._wait_until_listening(has_running_node)
 
     @property
     def output(self) -> str:
         """The output of all its processes so far."""
         return self._earlier_output + self.program.output
 
-    def _wait_until_listening(self) -> dict[str, Any]:
-        for _ in Waiter(START_TIMEOUT_S * slowness(), poll_s=0.02, clock=time).polls():
-            if found := _LISTENING.search(self.program.output):
-                fields: dict[str, Any] = json.loads(found[0])
-                return fields
-            if not self.program.is_running:
-                break
-        raise AzimuthError(f"the router has not started: {self.program.output.strip()[-500:]}")
+    def _wait_until_listening(self, has_running_node: Callable[[], bool]) -> None:
+        try:
+            for _ in Waiter(START_TIMEOUT_S * slowness(), poll_s=0.02, clock=time).polls():
+                if found := _LISTENING.search(self.program.output):
+                    self.listening = json.loads(found[0])
+                    return
+                if not self.program.is_running:
+                    break
+                if not has_running_node():
+                    return
+            raise AzimuthError(f"the router has not started: {self.program.output.strip()[-500:]}")
+        except BaseException:
+            self.close()
+            raise
 
     def bugs(self) -> list[str]:
         """Describe each bug that the router has logged, and each exit that `kill` has not caused."""

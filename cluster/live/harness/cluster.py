@@ -503,12 +503,17 @@ class LiveCluster:
     def start(self, nodes: Sequence[NodeId]) -> None:
         if ROUTER in nodes:
             with ThreadPoolExecutor() as threads:
-                list(threads.map(TemporaryRouter.start, self.routers))
+                list(threads.map(lambda router: router.start(self._has_running_node), self.routers))
         else:
             self.record_exits()
             self.down.difference_update(nodes)
             self.launcher.start_concurrently(nodes)
         self.silence.repair("start", nodes)
+
+    def _has_running_node(self) -> bool:
+        """Return whether a node that serves clients is neither dead nor paused."""
+        awake = set(self.launcher.running()) - self.launcher.paused()
+        return any(node.id in awake and not node.journal_only for node in self.topology.nodes)
 
     def pause(self, nodes: Sequence[NodeId]) -> Undo:
         stopped = self.launcher.set_paused(nodes, True)

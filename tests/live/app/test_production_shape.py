@@ -110,3 +110,16 @@ def test_fault_reaches_a_shard_whose_primary_has_left_the_zone_of_the_program(tm
     assert (result["result"], unmet(result)) == ("held", {})
     steps = json.loads((tmp_path / "out" / "shape.json").read_text())["steps"]
     assert steps[1]["hit"] == ["0001", "0002"]
+
+
+def test_router_that_is_restarted_while_all_nodes_are_dead_serves_after_their_return(tmp_path):
+    steps = """steps = [
+        {at_ms = 500, action = "kill", target = "all"},
+        {when = "previous_done", action = "restart", target = "router"},
+        {when = "previous_done", after_ms = 500, action = "start", target = "all"},
+    ]"""
+    (tmp_path / "outage.toml").write_text(steps + SCENARIO)
+    argv = [*AZIMUTH, "scenario", "run", "outage.toml", "--json", "--report", "out"]
+    done = subprocess.run(argv, cwd=tmp_path, capture_output=True, text=True, timeout=800)
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert json.loads(done.stdout)["result"] == "held"
