@@ -1,7 +1,8 @@
 """The nodes between which the tests of link faults act."""
 
-from azimuth.cluster.az.topology import Topology, make_topology
+from azimuth.cluster.az.topology import Topology
 from azimuth.cluster.types import Az, NodeId
+from tests.support.topologies import make_topology
 
 A, B, C = NodeId("a"), NodeId("b"), NodeId("c")
 
