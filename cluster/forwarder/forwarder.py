@@ -79,6 +79,11 @@ class ClusterView(Protocol):
         ...
 
     @property
+    def shards(self) -> list[ShardId]:
+        """The shards that own slots."""
+        ...
+
+    @property
     def first_shard(self) -> ShardId:
         """The shard that takes subscriptions and commands without a key."""
         ...
@@ -218,9 +223,10 @@ class Forwarder:
         return primary if self._host.now_us() >= self._paused_until_us.get(primary.node, 0) else None
 
     def commit_indexes(self) -> dict[ShardId, int]:
-        """Return a committed log index of the first shard, and of each that has a primary."""
+        """Return a committed log index of the first shard, and of each that has slots and a primary."""
         view = self._view
-        return {shard: view.commit_index(shard) for shard in (view.first_shard, *view.primaries)}
+        serving = (shard for shard in view.shards if shard in view.primaries)
+        return {shard: view.commit_index(shard) for shard in (view.first_shard, *serving)}
 
     def update_native_path(self) -> None:
         """Let the native path forward new commands only to the current primary."""

@@ -46,6 +46,10 @@ class RouterView:
         return self._routes.primaries
 
     @property
+    def shards(self) -> list[ShardId]:
+        return self._routes.shards
+
+    @property
     def first_shard(self) -> ShardId:
         return self._routes.owner(None)
 

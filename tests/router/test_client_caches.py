@@ -7,6 +7,7 @@ import pytest
 
 from azimuth.cluster.access.acl import Access, User
 from azimuth.cluster.forwarder.caches import guard
+from azimuth.cluster.forwarder.caches.broadcasts import OVERDUE_SWEEPS_MAX
 from azimuth.cluster.forwarder.caches.read_keys import ReadKeys
 from azimuth.cluster.front.session.lane_selector import COMMANDS_BETWEEN_MOVES
 from azimuth.cluster.node.clients import key_search
@@ -183,6 +184,20 @@ def test_idle_client_with_bcast_catches_up_after_a_primary_has_refused_its_track
     assert not named(client) and len(invalidations(client)) < 12
     setup.world.run(3 * SECOND)
     assert named(client) == [setup.key]
+
+
+def test_client_with_bcast_outlasts_a_failover_beside_a_shard_without_slots(monkeypatch):
+    setup = Forwarding(SHARDED, monkeypatch)
+    world = setup.world
+    moves = world.primary(SECOND_SHARD).node.moves
+    moves.start(set(range(8192, 16384)), FIRST)
+    world.run_until(lambda: moves.export is None, 20 * SECOND)
+    world.run(3 * SECOND)
+    assert not world.primary().node.shard_map.slots_of(SECOND_SHARD)
+    client = tracking_client(setup, *BCAST)
+    setup.fail_over()
+    world.run((OVERDUE_SWEEPS_MAX + 5) * SECOND)
+    assert None in invalidations(client) and not client.closed
 
 
 def test_key_is_named_when_its_slot_moves(monkeypatch):

@@ -20,6 +20,7 @@ class FollowerView:
     def __init__(self, context: NodeContext, connect: Connect, tokens: NodeTokens, tickets: Tickets) -> None:
         self.own_node = context.node_id
         self.first_shard = context.spec.shard
+        self.shards = [self.first_shard]
         self.connect = connect
         self.identity_of = context.identity_of
         self.token = tokens.own
