@@ -23,6 +23,8 @@ from azimuth.cluster.scenario.schema import ROUTER
 INFO_TIMEOUT_S: Final = 1.0
 # A node sends these to its own engine, when it becomes primary and in its consistency check.
 IGNORED: Final = NOT_DATA | {b"debug", b"exec", b"function", b"pexpiretime", b"scan", b"type"}
+# redis-py's handshake causes an ERR, and the polls of a router without a login cause NOAUTH.
+IGNORED_ERRORS: Final = ("ERR", "NOAUTH")
 AIM: Final = 'aim it with of="KEY", and use that key inside the block'
 
 
@@ -39,7 +41,7 @@ def counts_of(info: dict[str, Any]) -> Counts:
     for field, values in info.items():
         section, _, name = field.partition("_")
         command = name.partition("|")[0]
-        if section == "errorstat" and name != "ERR":  # redis-py's handshake causes an ERR
+        if section == "errorstat" and name not in IGNORED_ERRORS:
             attempts += values["count"]
         elif section == "cmdstat" and command == "cluster":
             attempts += values["calls"]

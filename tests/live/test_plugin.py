@@ -93,6 +93,7 @@ def test_commands_that_the_nodes_send_themselves_are_no_evidence_of_use() -> Non
     own = ("exec", "multi", "function|list", "scan", "memory|usage", "debug", "client|no-touch", "info")
     info = {f"cmdstat_{name}": {"calls": 1} for name in own} | {"errorstat_ERR": {"count": 1}}
     assert counts_of(info) == (0, 0)
+    assert counts_of({"cmdstat_commandlog|get": {"calls": 2}, "errorstat_NOAUTH": {"count": 9}}) == (0, 0)
     info |= {"cmdstat_get": {"calls": 2}, "cmdstat_cluster|slots": {"calls": 3}}
     assert counts_of(info | {"errorstat_CLUSTERDOWN": {"count": 1}}) == (2, 4)
 

@@ -26,7 +26,7 @@ def test_data_of_the_earlier_test_is_gone(azimuth_cluster):
 WITH_ROUTER = """
 def test_client_without_cluster_support_uses_all_shards(azimuth_cluster, az_failure):
     with redis.from_url(azimuth_cluster.url, ssl_ca_certs=azimuth_cluster.ca_file, socket_timeout=60) as db:
-        db.mset({"app:{a}": 1, "app:{b}": 2})
+        assert db.set("app:{a}", 1) and db.set("app:{b}", 2)
         with az_failure(of="app:{a}"):
             azimuth_cluster.az_of("app:{a}"), azimuth_cluster.az_of("app:{b}")
             assert db.mget("app:{a}", "app:{b}") == [b"1", b"2"]

@@ -19,9 +19,9 @@ from azimuth.cluster.shard.routing.slots import key_slot
 from azimuth.cluster.types import ShardId
 
 NOT_DATA: Final = frozenset(
-    b"acl asking auth client cluster command config dbsize discard echo hello info lastsave latency lolwut "
-    b"memory module monitor multi ping psync pubsub quit readonly readwrite replconf reset role script "
-    b"select sentinel slowlog sync time unwatch wait waitaof".split()
+    b"acl asking auth client cluster command commandlog config dbsize discard echo hello info lastsave "
+    b"latency lolwut memory module monitor multi ping psync pubsub quit readonly readwrite replconf reset "
+    b"role script select sentinel slowlog sync time unwatch wait waitaof".split()
 )
 SCRIPTS: Final = frozenset({b"eval", b"evalsha", b"fcall"})
 FLUSHES: Final = frozenset({b"flushall", b"flushdb", b"swapdb"})
