@@ -14,7 +14,9 @@ from azimuth.cluster.control.local.cluster_directory import HOSTS_NAME
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.operations.plan_hosts import pack, pack_all
 from azimuth.cluster.control.operations.systemd_unit import DATA, shared_directory
+from azimuth.cluster.operations.node_status import NodeStatus
 from azimuth.cluster.operations.platform import unit_name
+from azimuth.cluster.runtime.settings.stores import store_checksum
 from azimuth.cluster.system.config import ClusterConfig
 
 # Shell commands to run as root. The systemd unit is enabled where it was copied.
@@ -64,16 +66,18 @@ def _create_store(store: str) -> str:
     return f"[ -d {quote(store)} ] || install -d -o azimuth {quote(store)}"
 
 
-def store_steps(launcher: Launcher, store: str) -> list[str]:
+def store_steps(launcher: Launcher, store: str, statuses: Iterable[NodeStatus]) -> list[str]:
     """Write a new `store` into the files of a cluster from `azimuth node plan`, and return the commands that
-    let its nodes write there. Returns [] for any other cluster, and if the units need no change."""
+    let its nodes write there. Returns [] for any other cluster, and if the units need no change and
+    no node in `statuses` was started with an earlier store."""
     if not (launcher.directory / HOSTS_NAME).is_dir():
         return []
     with launcher.locked():
         old = launcher.config
         launcher.change(new := replace(old, snapshots=replace(old.snapshots, store=store)))
         folders = pack_all(launcher.config_path)
-    if shared_directory(new) in ("", shared_directory(old)):
+    has_restarted = all(status.store_at_start in (None, store_checksum(store)) for status in statuses)
+    if not shared_directory(new) or (shared_directory(new) == shared_directory(old) and has_restarted):
         return []
     steps, create = copy_steps(folders), _create_store(shared_directory(new))
     for node in new.topology.nodes:

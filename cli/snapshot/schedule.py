@@ -14,6 +14,7 @@ from azimuth.cluster.control.local.cluster_directory import HOSTS_NAME
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.settings import set_schedule
 from azimuth.cluster.errors import ConfigError, counted
+from azimuth.cluster.operations.admin import ask
 from azimuth.cluster.operations.settings import read_settings
 from azimuth.cluster.runtime.settings.schema import SNAPSHOT, with_values
 from azimuth.cluster.runtime.settings.stores import normalized, remembered_stores
@@ -94,7 +95,11 @@ def schedule(
     stores = sorted(remembered_stores(settings.values))
     if others := [it for it in stores if it != normalized(now.store_in(launcher.directory))]:
         text += f"\nthe cluster also remembers backups in {', '.join(others)}"
-    then = [] if store is None else store_steps(launcher, now.store)
+    then: list[str] = []
+    if store is not None:
+        with launcher.admin() as admin:
+            statuses = ask(launcher.topology, admin, launcher.node_ids())
+        then = store_steps(launcher, now.store, statuses.values())
     if then:
         text += "\n    ".join(["\nThe nodes' systemd units must allow writes to this store. Run:", *then])
     is_shared = now.store.startswith(("s3://", "/"))

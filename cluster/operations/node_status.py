@@ -127,6 +127,7 @@ class NodeStatus:
     users_in_engine: bool  # its engine has those users
     awaits_router_leases: bool  # a router may still use earlier users (node/router_leases.py)
     stale_after_ms: int  # for how long it accepts logins while it is cut off; 0: without a limit
+    store_at_start: int | None  # see `store_checksum`
     tls_expires: int | None  # Unix time
     replication: ReplicationStatus
 
@@ -211,6 +212,7 @@ class NodeStatus:
             users_in_engine=bool(counters.get("users_in_engine", 1)),
             stale_after_ms=counters.get("stale_after_ms", 0),
             awaits_router_leases=bool(counters.get("awaits_router_leases")),
+            store_at_start=counters.get("store_at_start"),
             tls_expires=counters.get("tls_expires"),
             replication=reply.replication,
             counters=counters,

@@ -104,6 +104,7 @@ from azimuth.cluster.runtime.process_setup import (
 )
 from azimuth.cluster.runtime.settings.files import SettingsFiles
 from azimuth.cluster.runtime.settings.live import LiveSettings
+from azimuth.cluster.runtime.settings.stores import store_checksum
 from azimuth.cluster.runtime.startup import listen_address, retry_while_unavailable
 from azimuth.cluster.runtime.storage.data_directory import OpenedDataDirectory, RealDataFiles, open_data
 from azimuth.cluster.runtime.storage.layout_file import LayoutFile
@@ -764,6 +765,7 @@ class NodeProcess:
             "daily_snapshots_failed": self._daily.failed,
             "serving_after_ms": self._serving_after_us // 1000,
             **({} if self.keys is None else {"key_lost": int(bool(self.keys.lost))}),
+            "store_at_start": store_checksum(self.config.snapshots.store),
             **self.snapshots.counters(),
             **self.archive.counters(),
             **({} if self.engine is None else {"engine_deaths": self.engine.deaths}),

@@ -1,6 +1,7 @@
 """The settings in which a cluster remembers the location and the identity of each store that it has used."""
 
 import os
+import zlib
 from pathlib import Path
 
 from azimuth.cluster.node.setting_names import STORE_PREFIX
@@ -12,6 +13,11 @@ def normalized(location: str) -> str:
     """Return the spelling of `location` that the cluster remembers. Links are not resolved, because they may
     be on the volume that is missing."""
     return location.rstrip("/") if "://" in location else os.path.abspath(location)
+
+
+def store_checksum(location: str) -> int:
+    """Return the number by which a node's status names the store that its cluster.toml had at its start."""
+    return zlib.crc32(os.fsencode(normalized(location)))
 
 
 def store_setting(location: str) -> str:

@@ -9,8 +9,10 @@ import pytest
 from azimuth.cli.cluster.host_steps import store_steps
 from azimuth.cluster.control.operations.systemd_unit import render_unit
 from azimuth.cluster.errors import ConfigError
+from azimuth.cluster.runtime.settings.stores import store_checksum
 from azimuth.cluster.system.config import ClusterConfig, SnapshotSettings
 from tests.cli.planned_cluster import plan
+from tests.support.statuses import node_status
 from tests.support.topologies import make_topology
 
 CONFIG = ClusterConfig(make_topology())
@@ -58,8 +60,10 @@ def test_systemd_reads_the_escaped_store(tmp_path):
 
 def test_new_store_reaches_the_units_of_all_hosts(tmp_path):
     launcher = plan(tmp_path / "demo", 1)
-    steps = store_steps(launcher, "/mnt/backups")
+    steps = store_steps(launcher, "/mnt/backups", [])
     units = list(launcher.directory.glob("hosts/*/*.service"))
     assert len(units) == 3 and all('ReadWritePaths="-/mnt/backups"' in path.read_text() for path in units)
     assert sum("systemctl restart" in step for step in steps) == 3
-    assert store_steps(launcher, "/mnt/backups") == []
+    old, new = (node_status(counters={"store_at_start": store_checksum(it)}) for it in ("", "/mnt/backups/"))
+    assert store_steps(launcher, "/mnt/backups", [new, old]) == steps, "one node still has the old unit"
+    assert store_steps(launcher, "/mnt/backups", [new, new]) == []
