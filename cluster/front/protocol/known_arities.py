@@ -18,7 +18,7 @@ _NAMES_BY_ARITY: Final = {
     2: "acl|list acl|users acl|whoami client|getname client|getredir client|id client|info "
     "client|trackinginfo client|unpause cluster|help cluster|info cluster|links cluster|myid "
     "cluster|myshardid cluster|nodes cluster|shards cluster|slots config|resetstat echo function|kill "
-    "function|stats keys memory|purge script|kill select slowlog|len slowlog|reset",
+    "function|stats keys memory|purge pubsub|numpat script|kill select slowlog|len slowlog|reset",
     3: "acl|getuser client|caching client|no-evict client|no-touch client|reply client|setname "
     "cluster|countkeysinslot cluster|keyslot cluster|replicas cluster|slaves commandlog|len commandlog|reset "
     "function|delete publish script|load script|show spublish wait",
