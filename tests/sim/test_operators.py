@@ -50,12 +50,12 @@ def test_shard_is_added_gets_slots_returns_them_and_is_removed_deterministically
 
 
 @pytest.mark.ci
-def test_one_of_two_voters_that_have_lost_their_disks_together_is_replaced():
+def test_two_voters_that_have_lost_their_disks_together_recover_without_an_operator():
     faults = tuple(PlannedFault(0, "wipe", pick, SECOND // 10) for pick in (0.0, 0.9))
     sim = Simulation(replace(SMALL, commands=(PlannedCommand(0, "failover", 1),), replicas=4, faults=faults))
     outcome = sim.run()
     assert outcome.violations == []
-    assert (outcome.marks["disk_lost"], outcome.marks["succeeded:node replace"]) == (2, 1)
+    assert outcome.marks["disk_lost"] == 2 and "succeeded:node replace" not in outcome.marks
     assert sim.go(5 * SECOND, lambda: not any(it.node.raft.recovering for it in sim.members_of("0001")))
 
 
