@@ -16,7 +16,7 @@ paths = pytest.mark.parametrize(
 
 def play(script, **settings):
     # With the workload `session`, the machines' clocks agree and the nodes have the default limit.
-    stage = Stage("session", snapshot_bytes=1 << 30, **settings)
+    stage = Stage("session", **settings)
 
     def run():
         primary = stage.primary()

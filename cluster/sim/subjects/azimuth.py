@@ -115,6 +115,7 @@ class AzimuthNode:
             rng=process.rng,
             log=process.log,
             snapshot_setup=setup,
+            wall_ms=process.wall_ms,
             make_native_path=None if self.data_loop is None else self.data_loop.make_native_path,
             connect=partial(FrontLink, process) if config.plain else None,
             disk_totals=process.wal.totals,

@@ -100,14 +100,13 @@ def test_slow_disks_delay_every_write():
 
 
 @pytest.mark.parametrize("jump_ms", [-2000, 3_600_000])
-def test_keys_may_expire_early_or_late_only_if_the_clock_of_a_primary_steps(jump_ms):
-    run = simulate(
-        step(300, "clock_jump", "az-a", jump_ms=jump_ms, repeat=35, every_ms=100),
-        kinds=["session"],
-        rate=20,
-        ms=4000,
-        seed=2,
-    ).observations
+def test_keys_may_expire_early_or_late_only_if_most_clocks_step(jump_ms):
+    def observe(target):
+        steps = step(300, "clock_jump", target, jump_ms=jump_ms, repeat=35, every_ms=100)
+        return simulate(steps, kinds=["session"], rate=20, ms=4000, seed=2).observations
+
+    assert not check_history(observe("az-a").history), "one wrong clock reaches no key"
+    run = observe("all")
     assert evaluate(run).held
     assert check_history(run.history), "the steps reached the keys"
     for done in run.steps:
