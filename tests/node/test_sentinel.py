@@ -240,7 +240,11 @@ def test_isolated_node_fails_visibly_until_it_is_reconnected(world: World, role:
     world.isolate(member.id)
     world.run(4 * SECOND)
 
-    assert subscribed.closed and blocked.closed
+    assert subscribed.closed
+    if role == "leader":  # its own engine may have popped an element
+        assert [text_code(reply) for reply in blocked.replies] == ["INDOUBT"]
+    else:
+        assert blocked.closed
     assert text_code(prober.call("PING")) == "LOADING"
     assert text_code(prober.call("SENTINEL", "MASTERS", within_us=1_000)) == "LOADING"
     for subcommand in ("GET-MASTER-ADDR-BY-NAME", "SLAVES"):
