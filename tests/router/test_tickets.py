@@ -521,7 +521,7 @@ def test_kill_of_a_user_during_a_partition_ends_all_its_old_logins_afterwards(wo
     separate_shards(world)
     change_password(world)
     logged_in(world, world.primary(shard), "admin").call("CLIENT", "KILL", "USER", "app")
-    world.run(10 * SECOND)
+    world.run(5 * SECOND)  # after 10 s, the second shard would refuse the login
     later = logged_in(world, world.primary(SECOND_SHARD))
     world.heal()
     world.run_until(lambda: earlier.closed and later.closed)
