@@ -20,6 +20,8 @@ from azimuth.cluster.control.monitoring.top import Row, Top
 from azimuth.cluster.operations.progress import size_text
 
 SAMPLE_S: Final = 3  # the least time for which --once samples
+ROUND_MS: Final = 1000
+LIVE_WORK_MS: Final = 250  # of each round; only --once, which must end soon, works all the time
 LAYOUT_ROUNDS: Final = 30  # between two looks for added and removed nodes
 
 
@@ -102,11 +104,12 @@ def top(once: bool, seconds: int, count: int, user: str | None, directory: Path,
         observer = Top(admin, count, user or "")
 
         def reports() -> Iterator[Row]:
-            topology = launcher.topology
+            topology, work_ms = launcher.topology, ROUND_MS if once else LIVE_WORK_MS
             while True:
                 for _ in range(LAYOUT_ROUNDS):
-                    observer.observe(topology)
+                    observer.observe(topology, work_ms)
                     yield observer.report()
+                    time.sleep((ROUND_MS - work_ms) / 1000)
                 topology = refresh_layout(directory).topology
                 admin.learn(topology.nodes)
 

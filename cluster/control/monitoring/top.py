@@ -18,7 +18,6 @@ from azimuth.cluster.errors import AzimuthError
 from azimuth.cluster.runtime.pb.admin_pb2 import TopKey, TopReply, TopRequest
 from azimuth.cluster.types import NodeId, ShardId
 
-ROUND_MS: Final = 1000
 ROUNDS_AVERAGED: Final = 5
 RESCAN_AFTER_S: Final = 30.0
 TIMEOUT_S: Final = 8.0  # a node whose engine hangs answers after seven seconds
@@ -58,13 +57,14 @@ class Top:
         """Whether every shard that answers has been scanned to its end."""
         return all(shard in self._finished for shard in self._scans)
 
-    def observe(self, topology: Topology) -> None:
-        """Run one round. Raises AzimuthError if no node answers, or if the user does not exist."""
+    def observe(self, topology: Topology, duration_ms: int) -> None:
+        """Let the nodes sample and scan for `duration_ms`. Raises AzimuthError if no node answers, or if the
+        user does not exist."""
         self._shard_of = {node.id: node.shard for node in topology.nodes if not node.journal_only}
         self._probe_missing_nodes()
         if not self._rounds:
             self._plan_scans(self._ask(0))
-        replies = self._ask(ROUND_MS)
+        replies = self._ask(duration_ms)
         self._rounds.append(replies)
         for shard, scan in self._scans.items():
             if scan.databases and (reply := replies.get(scan.node)) and reply.HasField("scan"):

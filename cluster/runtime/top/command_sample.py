@@ -19,7 +19,7 @@ from azimuth.cluster.front.session.slow_log import keys_in
 from azimuth.cluster.node.node import Node
 from azimuth.cluster.runtime.logs.slow_log_watcher import SlowLogWatcher
 
-PERIOD_S: Final = 0.05
+PERIOD_S: Final = 0.25
 RECORDS_PER_PERIOD: Final = 32
 
 

@@ -15,7 +15,7 @@ from azimuth.cluster.runtime.valkey.engine import ValkeyEngine
 STEP_KEYS: Final = 500
 FIRST_STEP_S: Final = 0.005  # assumed until a step has been faster
 # The shares of an engine's time that a scan takes. No write waits for a replica's engine.
-PRIMARY_SHARE, REPLICA_SHARE = 0.04, 0.10
+PRIMARY_SHARE, REPLICA_SHARE = 0.04, 0.15
 _STEP: Final = load_lua(__file__, "key_sizes.lua")
 
 

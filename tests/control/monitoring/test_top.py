@@ -51,7 +51,7 @@ class Nodes:
 def observed(nodes, monkeypatch):
     monkeypatch.setattr(top, "time", nodes)
     observer = top.Top(nodes, 5)
-    observer.observe(TOPOLOGY)
+    observer.observe(TOPOLOGY, 1000)
     return observer
 
 
@@ -66,12 +66,12 @@ def test_silent_zone_does_not_delay_every_round_and_is_included_after_its_return
     nodes.silent = ZONE
     observer = observed(nodes, monkeypatch)
     for _ in range(4):
-        observer.observe(TOPOLOGY)
+        observer.observe(TOPOLOGY, 1000)
     assert nodes.now_s == top.PROBE_TIMEOUT_S + 5
     assert observer.has_scanned_all and observer.report()["problems"].keys() == ZONE
     nodes.silent = set()
     for _ in range(5):
-        observer.observe(TOPOLOGY)
+        observer.observe(TOPOLOGY, 1000)
     assert not observer.report()["problems"]
 
 
