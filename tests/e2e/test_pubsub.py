@@ -126,8 +126,9 @@ def test_tracking_client_receives_invalidations(cluster: RunningCluster) -> None
             connection.send_command(*words)
             return connection.read_response()
 
-        assert call("CLIENT", "TRACKING", "ON") in (b"OK", "OK")
+        assert call("CLIENT", "TRACKING", "ON", "OPTIN") in (b"OK", "OK")
         writer.set("k", "1")
+        call("CLIENT", "CACHING", "YES")
         assert call("GET", "k") == "1"
         writer.set("k", "2")
         wait_until(lambda: call("PING") in ("PONG", b"PONG") and len(pushes) > 0, "the key is named")

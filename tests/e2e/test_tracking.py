@@ -1,12 +1,13 @@
-"""Client-side caching on real nodes."""
+"""Client-side caching on real nodes, while the client moves between the native path and Python."""
 
 import random
 from contextlib import closing
 
 import pytest
 
+from azimuth.cluster import native
 from azimuth.cluster.front.session.lane_selector import COMMANDS_BETWEEN_MOVES
-from tests.e2e.raw import Connection
+from tests.e2e.raw import Connection, InDoubtError
 from tests.support.programs import azimuth
 from tests.support.running_cluster import RunningCluster
 
@@ -38,27 +39,34 @@ class CachingClient:
         self.cache[key] = self.call("GET", key)
 
 
+def native_commands(cluster: RunningCluster, node) -> int:
+    return cluster.node_client(node).info("stats")["native_commands"]
+
+
 @pytest.mark.parametrize("options", [(), ("BCAST",)], ids=["default", "bcast"])
 def test_cache_is_current_after_ping_and_is_never_flushed(cluster: RunningCluster, options) -> None:
-    node, rng, values = cluster.primary("0002"), random.Random(1), {}
-    address = cluster.address(node)
+    node, rng, values, reads, writes = cluster.primary("0002"), random.Random(1), {}, 0, 0
+    address, before = cluster.address(node), native_commands(cluster, node)
     with closing(Connection(address)) as connection, closing(Connection(address)) as writer:
         client = CachingClient(connection, *options)
         for _ in range(6):
             for _ in range(2 * COMMANDS_BETWEEN_MOVES):
                 client.get(rng.choice(KEYS))
+                reads += 1
             keys = rng.sample(KEYS, 3)
-            for key in keys:  # not awaited, so that the invalidations arrive between replies
+            for key in keys:  # not awaited, so that the invalidations arrive while the client moves
                 writer.send("INCR", key)
             client.get(rng.choice(KEYS))
             assert client.call("ECHO", "moved") == b"moved"
             values |= {key: b"%d" % writer.read() for key in keys}
+            writes += len(keys)
             assert client.call("PING") == b"PONG"
             assert client.cache and client.cache == {key: values.get(key) for key in client.cache}
         assert client.flushes == 0
+    assert native.core is None or native_commands(cluster, node) - before - writes > reads / 3
 
 
-def test_idle_client_gets_invalidations_and_a_failover_flushes_its_cache(cluster: RunningCluster) -> None:
+def test_idle_client_gets_invalidations_and_a_failover_closes_its_connection(cluster: RunningCluster) -> None:
     address = cluster.address(cluster.primary("0002"))
     with closing(Connection(address)) as connection, closing(Connection(address)) as writer:
         client = CachingClient(connection)
@@ -68,5 +76,5 @@ def test_idle_client_gets_invalidations_and_a_failover_flushes_its_cache(cluster
         assert connection.read() == [b"invalidate", [KEYS[-1]]]
         azimuth(cluster, "failover", "0002")
         assert connection.read() == [b"invalidate", None]
-        assert [connection.read() for _ in KEYS[:-1]] == [[b"invalidate", [key]] for key in KEYS[:-1]]
-        assert client.call("PING") == b"PONG" and client.flushes == 0
+        with pytest.raises(InDoubtError, match="was closed"):
+            connection.read()

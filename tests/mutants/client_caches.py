@@ -44,17 +44,17 @@ MUTANTS = (
         test=CACHES + "test_option_closes_a_tracking_connection_after_its_writes_are_answered",
     ),
     Mutant(
-        why="the keys of a cluster client are not named",
-        file="cluster/front/session/tracking.py",
-        old="self.gets_invalidations and not self._client.farewell",
-        new="self.gets_invalidations and not (self._client.farewell or self._host.cluster_enabled)",
-        test="tests/node/test_cluster_caches.py::test_changed_key_is_named_after_the_tracking_was_lost",
+        why="a cluster client stays connected although its keys are not named",
+        file="cluster/forwarder/caches/guard.py",
+        old="if session.tracking.has_unnamed_keys:",
+        new="if False:",
+        test="tests/node/test_cluster_caches.py::test_connection_is_closed_after_the_tracking_was_lost",
     ),
     Mutant(
         why="a client with BCAST stays connected although the log cannot name all changed keys",
         file="cluster/forwarder/caches/broadcasts.py",
         old="if position.follows_loss and INCOMPLETE_MARK in changes.keys:",
         new="if False:",
-        test="tests/node/test_cluster_caches.py::test_connection_is_closed_if_the_log_cannot_name_the_keys",
+        test=CACHES + "test_newest_changes_are_named_and_the_client_is_closed_if_there_are_too_many",
     ),
 )

@@ -3,7 +3,8 @@
 import pytest
 
 from azimuth.cluster.front.commands.tracking_redirect import INVALIDATE_ALL
-from azimuth.cluster.node.clients import key_search
+from azimuth.cluster.sim.model import connection_commands
+from azimuth.cluster.sim.model.replies import OK
 from tests.node.sharded_world import SECOND, with_shards
 from tests.support.node_world import Client, Member, World
 
@@ -27,31 +28,49 @@ def write_while_the_engine_restarts(world: World, member: Member, *words: str) -
 
 @pytest.mark.parametrize("options", ["", "BCAST"])
 @pytest.mark.parametrize("is_primary", [True, False])
-def test_changed_key_is_named_after_the_tracking_was_lost(options, is_primary):
+def test_connection_is_closed_after_the_tracking_was_lost(options, is_primary):
     world = with_shards(1)
     member = next(one for one in world.members.values() if one.node.is_primary == is_primary)
     client = caching_client(world, member, options)
+    assert not client.session.tracking.needs_python
     write_while_the_engine_restarts(world, member, "SET", "k", "new")
-    assert [b"invalidate", [b"k"]] in client.replies and not client.closed
+    assert client.replies[0] == [b"invalidate", None] and client.closed
 
 
-@pytest.mark.parametrize("words", [("SET", "k", "new"), ("FLUSHALL",)])
-def test_connection_is_closed_if_the_log_cannot_name_the_keys(words, monkeypatch):
+@pytest.mark.parametrize("command", ["WATCH k", "MULTI", "BLPOP list 0"])
+def test_connection_that_is_never_idle_is_closed_after_a_slot_move(command):
     world = with_shards(1)
-    monkeypatch.setattr(key_search, "SEARCH_BYTES_MAX", -1 if words[0] == "SET" else 1 << 20)
-    member = world.primary()
-    client = caching_client(world, member, "BCAST")
-    write_while_the_engine_restarts(world, member, *words)
-    assert client.closed and all(keys is None for _, keys in client.replies)
-
-
-def test_connection_is_closed_if_a_cached_script_may_have_read_undeclared_keys():
-    world = with_shards(1)
-    member = world.primary()
-    client = caching_client(world, member, "")
-    client.call("EVAL_RO", "return 1", 1, "k")
-    write_while_the_engine_restarts(world, member, "SET", "other", "new")
+    client = caching_client(world, world.primary(), "")
+    client.send(*command.split())
+    world.run(SECOND)
+    client.session.on_slots_migrated(frozenset())
+    world.run(SECOND)
+    assert not client.closed
+    world.run(2 * SECOND)
     assert client.closed
+
+
+@pytest.mark.parametrize(
+    ("lines", "are_keys_known"),
+    [
+        (["CLIENT TRACKING ON OPTIN", "GET k"], True),
+        (["CLIENT TRACKING ON", "GET k", "CLIENT TRACKING ON OPTIN"], False),
+    ],
+)
+def test_client_with_optin_stays_connected_only_if_all_its_keys_are_known(lines, are_keys_known, monkeypatch):
+    others = connection_commands.HANDLERS[b"client"]
+
+    def accept(engine, lane, argv):  # the model lacks OPTIN
+        return OK if argv[1].lower() == b"tracking" else others(engine, lane, argv)
+
+    monkeypatch.setitem(connection_commands.HANDLERS, b"client", accept)
+    world = with_shards(1)
+    member = world.primary()
+    client = world.client(member)
+    for line in ["HELLO 3", *lines]:
+        client.call(*line.split())
+    write_while_the_engine_restarts(world, member, "SET", "k", "new")
+    assert client.closed != are_keys_known
 
 
 def test_flush_closes_no_connection_whose_tracking_was_not_lost():

@@ -65,7 +65,7 @@ def test_tracking_that_a_busy_engine_has_refused_is_switched_on_again(
         return answers.pop(0) if argv[1].lower() == b"tracking" else others(engine, lane, argv)
 
     monkeypatch.setitem(connection_commands.HANDLERS, b"client", answer)
-    exchange(world, client, ("HELLO", 3), ("CLIENT", "TRACKING", "ON"), ("SET", "k", 1))
+    exchange(world, client, ("HELLO", 3), ("CLIENT", "TRACKING", "ON", "OPTIN"), ("SET", "k", 1))
     client.session.lanes.on_dedicated_lost()
     assert exchange(world, client, ("GET", "k"))[0] == b"1"
     world.run(2 * SECOND)
@@ -359,7 +359,7 @@ def test_client_with_redirected_tracking_is_disconnected_at_a_failover(
     primary.node.transfer(None)
     world.run(SECOND)
     assert client.closed and listener.replies[-1] == [b"invalidate", None]
-    assert not listener.closed
+    assert listener.closed
 
 
 @pytest.mark.parametrize(
@@ -603,7 +603,7 @@ def test_tracking_state_is_replayed_on_a_new_lane(
 
     monkeypatch.setitem(connection_commands.HANDLERS, b"client", listen)
     prefixes = [f"TRACKING ON BCAST PREFIX {prefix}" for prefix in "ab"]
-    exchange(world, client, ("HELLO", 3), *(("CLIENT", *each.split()) for each in prefixes), ("GET", "k"))
+    exchange(world, client, *(("CLIENT", *each.split()) for each in prefixes), ("GET", "k"))
     client.session.lanes.on_dedicated_lost()
     exchange(world, client, ("GET", "k"))
     first, second = sorted({lane for lane, _ in seen})

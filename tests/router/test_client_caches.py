@@ -265,6 +265,22 @@ def test_full_table_is_searched_once_for_the_keys_of_many_clients():
     assert all(500 < table.bytes_of(client) < 1500 for client in clients)
 
 
+def test_client_is_closed_if_a_cached_script_may_have_read_undeclared_keys(monkeypatch):
+    setup = Forwarding(PLAIN, monkeypatch)
+    client = tracking_client(setup)
+    client.call("EVAL_RO", "return 1", 1, "{k}0")
+    setup.fail_over()
+    setup.world.run_until(lambda: client.closed)
+
+
+def test_client_with_bcast_is_closed_if_it_has_missed_a_flush(monkeypatch):
+    setup = Forwarding(PLAIN, monkeypatch)
+    client = tracking_client(setup, *BCAST)
+    setup.world.client(setup.world.primary()).call("FLUSHALL")
+    setup.fail_over()
+    setup.world.run_until(lambda: client.closed)
+
+
 def test_newest_changes_are_named_and_the_client_is_closed_if_there_are_too_many(monkeypatch):
     monkeypatch.setattr(key_search, "FOUND_BYTES_MAX", 100)
     setup = Forwarding(PLAIN, monkeypatch)

@@ -4,6 +4,7 @@ Such a client gets a null invalidation (front/session/tracking.py), which severa
 null is followed by invalidations that name the keys. Each names one key, because redis-rs reads only the
 first. All wait for the replies in flight, which the client would otherwise cache afterwards. If the names
 are known to be incomplete, the connection is closed, which makes most of those libraries discard their cache.
+In cluster mode they are known only with OPTIN, because other reads take the native path.
 
 | module | owns |
 |---|---|

@@ -43,7 +43,7 @@ class Broadcasts:
     """The positions of all clients of one node or router."""
 
     def __init__(
-        self, forwarder: Forwarder | None, own_log: ChangeSource | None, close: Callable[[Session], None]
+        self, forwarder: Forwarder, own_log: ChangeSource | None, close: Callable[[Session], None]
     ) -> None:
         """Start without clients. `own_log` serves a node's clients while they use that node's engine."""
         self._forwarder = forwarder
@@ -54,17 +54,8 @@ class Broadcasts:
     def add(self, session: Session) -> None:
         """Begin to follow a client that has turned BCAST on. It reads no older values from now on."""
         if session not in self._positions:
-            indexes = self._indexes().items()
+            indexes = self._forwarder.commit_indexes().items()
             self._positions[session] = {shard: _Position(index, False) for shard, index in indexes}
-
-    def _indexes(self) -> dict[ShardId, int]:
-        if self._forwarder is not None:
-            return self._forwarder.commit_indexes()
-        assert self._own_log is not None, "only a router has none"
-        return dict([self._own_log.position()])
-
-    def _uses_own_engine(self, session: Session) -> bool:
-        return session.lanes.is_at_primary or self._forwarder is None
 
     def forget(self, session: Session) -> None:
         self._positions.pop(session, None)
@@ -103,7 +94,7 @@ class Broadcasts:
             position.asked_on = lane
             since = position.index if position.is_behind else None
             on_reply = partial(self._on_reply, session, shard, position)
-            if self._own_log is not None and self._uses_own_engine(session):
+            if self._own_log is not None and session.lanes.is_at_primary:
                 self._own_log.find(
                     lane, session.user, session.tracking.prefixes, since, partial(call_for, session, on_reply)
                 )
@@ -112,10 +103,10 @@ class Broadcasts:
                 lane.submit(receiver, encode_query(since))
 
     def _lanes_of(self, session: Session) -> Iterator[tuple[ShardId, ClientLane]]:
-        if self._uses_own_engine(session) and session.lanes.dedicated is not None:
-            (shard,) = self._indexes()  # a node that forwards has one shard
+        if session.lanes.is_at_primary and session.lanes.dedicated is not None:
+            (shard,) = self._forwarder.commit_indexes()  # a node that forwards has one shard
             yield shard, session.lanes.dedicated
-        for link in () if self._forwarder is None else self._forwarder.open_links(session):
+        for link in self._forwarder.open_links(session):
             if link.lane.connection.is_usable:
                 yield link.shard, link.lane
 

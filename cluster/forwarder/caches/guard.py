@@ -23,6 +23,7 @@ READ_KEYS_SHARE: Final = 8  # the keys of all clients get 1/8 of the memory budg
 POLL_US: Final = 10_000  # while a connection waits to be closed
 QUIET_US: Final = 50_000  # without input, after which the rest of a pipeline is not expected
 QUIET_WAIT_US: Final = 1_000_000  # a client that is never quiet is then closed between two commands
+IDLE_WAIT_US: Final = 2_000_000  # a cluster client that is never idle is then closed too
 
 
 class CacheGuard:
@@ -40,18 +41,21 @@ class CacheGuard:
         """Start without clients. `forwarder` is None in Redis cluster mode, and `own_log` in a router."""
         self._host = host
         self._sessions = sessions
+        self._is_cluster = forwarder is None
         self._closes_connections = lost_tracking == "close"
         self._read_keys = ReadKeys(lambda: budget.bytes_max // READ_KEYS_SHARE)
-        self._broadcasts = Broadcasts(forwarder, own_log, self._close_soon)
+        self._broadcasts = None if forwarder is None else Broadcasts(forwarder, own_log, self._close_soon)
         self._closing: set[Session] = set()
 
     def sweep(self, session: Session) -> None:
         """Advance the positions of a client with BCAST. The caller must call this once a second."""
-        self._broadcasts.sweep(session)
+        if self._broadcasts is not None:
+            self._broadcasts.sweep(session)
 
     def forget(self, session: Session) -> None:
         self._read_keys.forget(session)
-        self._broadcasts.forget(session)
+        if self._broadcasts is not None:
+            self._broadcasts.forget(session)
 
     def _own_session(self, client: Client) -> Session | None:
         return None if client.closed or client.farewell else self._sessions.get(client.id)
@@ -67,7 +71,7 @@ class CacheGuard:
             return
         if not session.tracking.gets_invalidations:
             self.forget(session)
-        elif session.tracking.is_broadcast:
+        elif session.tracking.is_broadcast and self._broadcasts is not None:
             self._broadcasts.add(session)
 
     def on_read(self, client: Client, keys: Iterable[bytes]) -> None:
@@ -82,17 +86,24 @@ class CacheGuard:
         if (session := self._own_session(client)) is None:
             return
         self._read_keys.invalidate(session)
-        if session.tracking.is_broadcast:
+        if session.tracking.is_broadcast and self._broadcasts is not None:
             self._broadcasts.on_gap(session)
             self._host.call_soon(partial(call_for, session, self._broadcasts.advance, session))
         if self._closes_connections:
             self._close_soon(session)
 
     def on_tracking_lost(self, client: Client) -> None:
-        if (session := self._own_session(client)) is not None:
-            self._broadcasts.on_loss(session)
+        if (session := self._own_session(client)) is None:
+            return
+        if (relay := session.tracking.relay) is None:
+            if self._broadcasts is not None:
+                self._broadcasts.on_loss(session)
             if session.tracking.has_unnamed_keys:
                 self._close_soon(session)
+        elif self._is_cluster:
+            self._close_soon(session)
+            if (target := self._sessions.get(relay.listener.id)) is not None:
+                self._close_soon(target)
 
     # -- closing -------------------------------------------------------------------------------------------
 
@@ -106,7 +117,8 @@ class CacheGuard:
         self._host.call_later(POLL_US, partial(call_for, session, self._close_if_idle, session, since_us))
 
     def _close_if_idle(self, session: Session, since_us: int) -> None:
-        """Close the connection if the client awaits no reply, so that it repeats no executed command."""
+        """Close the connection if the client awaits no reply, so that it repeats no executed command. Only
+        the close corrects a cluster client's cache, so that wait is limited."""
         now_us = self._host.now_us()
         is_quiet = now_us >= min(session.pipeline.last_input_us + QUIET_US, since_us + QUIET_WAIT_US)
         if session.closed or session.pipeline.is_finished:
@@ -114,6 +126,8 @@ class CacheGuard:
             return
         if is_quiet and _is_idle(session):
             session.disconnect_if_silent(CloseReason.CACHE_OUTDATED)
+        if self._is_cluster and now_us >= since_us + IDLE_WAIT_US:
+            session.give_up(CloseReason.CACHE_OUTDATED)
         self._close_later(session, since_us)
 
 

@@ -39,7 +39,7 @@ from azimuth.cluster.front.session.script_loader import ScriptLoader
 from azimuth.cluster.front.session.slow_log import SlowClients
 from azimuth.cluster.front.settlement.protocol import Query
 from azimuth.cluster.slot_moves.foreign_keys import HiddenSlots
-from azimuth.cluster.types import NullLog, ShardId, Slot
+from azimuth.cluster.types import NullLog, Slot
 
 
 class Route(Enum):
@@ -443,10 +443,6 @@ class Settlement(Protocol):
 
 class ChangeSource(Protocol):
     """The node's search for changed keys in its log (node/clients/key_search.py)."""
-
-    def position(self) -> tuple[ShardId, int]:
-        """Return the node's shard, and a log index that its engine has applied."""
-        ...
 
     def find(
         self,

@@ -35,7 +35,7 @@ class Tracking:
 
     def __init__(self, client: Client, host: SessionHost, output: Output) -> None:
         self.caching = b""  # an encoded CLIENT CACHING that applies to the next command
-        self.has_unnamed_keys = False  # the client may have cached a script, which can read undeclared keys
+        self.has_unnamed_keys = False  # the client may cache keys that `on_sent` does not report
         self.relay: Relay | None = None  # set if the invalidations are redirected to another client
         self._forwarded_target: int | None = None  # the ID of that client, if the leader has the relay
         self._client = client
@@ -71,8 +71,10 @@ class Tracking:
 
     @property
     def needs_named_keys(self) -> bool:
-        """Whether the client is connected to this process itself, which must name the keys to invalidate."""
-        return self.gets_invalidations and not self._client.farewell
+        """Whether the client is connected to this process itself, which must name the keys to invalidate.
+        A cluster client whose keys are not all known is disconnected instead."""
+        is_disconnected = self._host.cluster_enabled and self.has_unnamed_keys
+        return self.gets_invalidations and not (self._client.farewell or is_disconnected)
 
     @property
     def needs_python(self) -> bool:
@@ -104,8 +106,11 @@ class Tracking:
         return self._forwarded_target or (0 if self.is_on else -1)
 
     def record(self, command: Command) -> None:
-        """Record the REDIRECT of a CLIENT TRACKING command that the engine has accepted."""
+        """Record the options of a CLIENT TRACKING command that the engine has accepted. A cluster client's
+        keys are reported only with OPTIN, so that its reads can take the native path."""
         words = [word.lower() for word in command.args]
+        if self._host.cluster_enabled and words[2] == b"on":
+            self.has_unnamed_keys |= b"optin" not in words or b"bcast" in words
         if not (redirect := redirect_at(words)) or words[2] == b"off":
             self.end_redirection()
         elif self.relay is None:
@@ -132,6 +137,7 @@ class Tracking:
         if has_opted_in or b"optin" not in mode:
             reads = [(command, spec) for command, spec in commands if spec.is_read or spec.name in SCRIPTS]
             caches.on_read(self._client, [key for command, spec in reads for key in spec.keys(command.args)])
+            # A script can read undeclared keys.
             self.has_unnamed_keys |= any(spec.name in _CACHED_SCRIPTS for _, spec in commands)
 
     def on_push(self, frame: bytes) -> None:
@@ -155,8 +161,9 @@ class Tracking:
         elif self.gets_invalidations and not self._client.closed:
             self._output.write(INVALIDATE_ALL)
             self.on_push(INVALIDATE_ALL)
-            if (caches := self._host.server_state.caches) is not None:
-                caches.on_tracking_lost(self._client)
+        caches = self._host.server_state.caches
+        if caches is not None and (self.gets_invalidations or self.relay is not None):
+            caches.on_tracking_lost(self._client)
 
     def on_lane_closed(self) -> None:
         """Invalidate the cache after the lane with the tracked keys has closed. A client that redirects its

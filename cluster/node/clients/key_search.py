@@ -1,6 +1,6 @@
 """Answers AZIMUTH.CHANGES: finds in the log the keys whose invalidations a client with BCAST has missed.
 
-1. The position in the reply is an applied index from before a ROLE on the client's own lane. The engine has
+1. The position in the reply is the commit index from before a ROLE on the client's own lane. The engine has
    written the invalidations up to that index ahead of the reply to ROLE.
 2. The search begins when that reply has passed the gate. The log then has every change from before the lane
    began to track.
@@ -25,7 +25,7 @@ from azimuth.cluster.raft.messages import EntryKind
 from azimuth.cluster.search.queries.permissions import covers, readable_patterns
 from azimuth.cluster.shard.stream import commands_in
 from azimuth.cluster.shard.uncommitted import KeysOf
-from azimuth.cluster.types import Index, ShardId
+from azimuth.cluster.types import Index
 
 SEARCH_BYTES_MAX: Final = 64 << 20  # of log entries in one pass
 FOUND_BYTES_MAX: Final = 8 << 20  # of the invalidations that one pass can cause for a client
@@ -67,20 +67,13 @@ def _allows(pattern: bytes, key: bytes) -> bool:
 
 
 class KeySearch:
-    """A node's `ChangeSource`."""
+    """A primary's `ChangeSource`."""
 
     def __init__(self, context: NodeContext, keys_of: KeysOf) -> None:
         self._context = context
         self._keys_of = keys_of
         self._waiting: list[_Query] = []
         self._steps: Iterator[bool] | None = None  # set while there is work
-
-    def position(self) -> tuple[ShardId, int]:
-        context, replica = self._context, self._context.replica
-        if context.is_primary:
-            return context.shard.id, replica.stream.index
-        replica.poll_offset()  # for the next call
-        return context.shard.id, replica.stream.last_index_within(replica.applied_offset) or 0
 
     def find(
         self,
@@ -90,7 +83,7 @@ class KeySearch:
         since: int | None,
         on_done: Callable[[bytes], None],
     ) -> None:
-        _, position = self.position()
+        position = self._context.replica.stream.index
 
         def on_role(reply: bytes) -> None:
             if reply[:1] == b"-":  # a script keeps the engine busy
