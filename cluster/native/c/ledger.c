@@ -125,7 +125,8 @@ bool ledger_can_record(size_t size, size_t waiting, bool writes) {
            (size <= RECORDED_REPLY_BYTES_MAX && waiting + size <= UNLOGGED_BYTES_MAX);
 }
 
-void ledger_add_reply(Ledger *ledger, const CommandId *id, Slice head, Slice rest, uint64_t end, bool writes) {
+void ledger_add_reply(Ledger *ledger, const CommandId *id, Slice head, Slice rest, uint64_t end,
+                      bool writes) {
     size_t size = head.size + rest.size;
     const char *ending = "";
     if (!ledger_can_record(size, buffer_size(&ledger->records), writes)) {

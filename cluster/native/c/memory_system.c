@@ -228,7 +228,9 @@ static int64_t memory_boot_time_ns(void) {
     return 1000 * (current()->now_us != 0 ? current()->now_us : call_owner(OWNER_CLOCK, NULL, 0, 0));
 }
 
-static int64_t memory_wall_offset_us(void) { return current()->call_owner(current()->owner, OWNER_WALL_OFFSET, NULL, 0, 0); }
+static int64_t memory_wall_offset_us(void) {
+    return current()->call_owner(current()->owner, OWNER_WALL_OFFSET, NULL, 0, 0);
+}
 
 static ssize_t memory_pwritev2(int file, const char *data, size_t size, uint64_t position, int flags) {
     (void)file;

@@ -17,7 +17,14 @@ enum {
 typedef enum { WAKES_DATA_THREAD, WAKES_PYTHON, WAKES_DISK_THREAD, EVENTFDS } Eventfd;
 
 /* What the owner is asked to do. It returns the result, or a negated errno. */
-typedef enum { OWNER_CLOCK, OWNER_WALL_OFFSET, OWNER_WRITE, OWNER_WRITE_DSYNC, OWNER_SYNC, OWNER_SIGNAL } OwnerCall;
+typedef enum {
+    OWNER_CLOCK,
+    OWNER_WALL_OFFSET,
+    OWNER_WRITE,
+    OWNER_WRITE_DSYNC,
+    OWNER_SYNC,
+    OWNER_SIGNAL
+} OwnerCall;
 
 typedef struct {
     int descriptor;
