@@ -102,7 +102,7 @@ def test_operations_during_faults_reach_their_goals_and_keep_200000_keys():
 
 @pytest.mark.e2e
 @pytest.mark.timeout(900)
-def test_operator_replaces_one_of_two_voters_whose_zone_has_lost_its_disks(monkeypatch):
+def test_two_voters_whose_zone_has_lost_its_disks_recover_without_a_replacement(monkeypatch):
     fault = Step(1, Trigger(0), "lose_disk", Target("az", "az-a"), Options(), 300)
     monkeypatch.setattr(
         Plan, "draw", lambda plan, *_: ([plan._load_function()], [fault] * (next(steps) == 0))
@@ -111,4 +111,4 @@ def test_operator_replaces_one_of_two_voters_whose_zone_has_lost_its_disks(monke
     scenario = replace(scenario, cluster=replace(scenario.cluster, shards=1, replicas=4))
     record = OperationsRun(scenario, seed=0).run()
     assert [it.verdict for it in record.extra_checks if it.name == "operations"] == [Verdict.HELD]
-    assert sum("node replace" in str(it) for it in record.commands) == 1
+    assert not any("node replace" in str(it) for it in record.commands)
