@@ -71,7 +71,7 @@ MUTANTS = (
         file="cluster/wal/recovery.py",
         old="            if later is not None and later.batch > position:",
         new="            if later is None and position < 0:",
-        test=regression(8),
+        test="tests/wal/test_torn_write.py::test_zeroed_record_before_a_later_batch_is_damage",
     ),
     Mutant(
         why="after a failed fsync the page cache is believed",

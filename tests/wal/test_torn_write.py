@@ -90,3 +90,10 @@ def test_log_stays_incomplete_after_a_restart_and_an_intact_log_is_complete(keys
     assert log.open(disk).recovered.cut_end is None and INCOMPLETE_NAME in disk.list()
     log.open(log.disk)
     assert INCOMPLETE_NAME not in log.disk.list()
+
+
+def test_zeroed_record_before_a_later_batch_is_damage(keys):
+    log = Log(keys, b"paid" * 20)
+    log.open(log.disk).write([(None, [Entry(3, TERM, EntryKind.EFFECTS, b"sent")])])
+    with pytest.raises(WalCorrupt, match="before a valid one"):
+        log.open(log.zeroed(*log.spans[0]))
