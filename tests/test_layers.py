@@ -28,7 +28,7 @@ def in_cluster(*names: str) -> tuple[str, ...]:
     return tuple(f"cluster.{name}" for name in names)
 
 
-FEATURES = in_cluster("access", "archive", "backups", "migration", "search", "slot_moves")
+FEATURES = in_cluster("access", "archive", "backups", "changes", "migration", "search", "slot_moves")
 # The pure code that runs in a node. The operator's pure code is in cluster/operations/ and beside each feature.
 OPERATIONS = in_cluster("operations", "access.operations", "archive.operations", "slot_moves.operations")
 PURE = (*in_cluster(*PURE_PACKAGES), *OPERATIONS)

@@ -1,0 +1,4 @@
+"""The change feed with real nodes and stores.
+
+feed.py   opens a reader for a cluster's directory, and waits for its batches
+"""
