@@ -10,7 +10,7 @@ FUZZ_SECONDS ?= 120
 C_FILES = $(filter-out $(shell grep -v '^\#' .clang-format-ignore),$(shell git ls-files '*.c' '*.h'))
 VALKEY := $(VENV)/valkey/bin/valkey-server
 
-.PHONY: demo test test-ci test-release test-sample test-processes test-stories test-features test-kubernetes tools test-python test-in-venv check cross-compile docs lock bench sim sweep soak soak-retry mutants fuzz compat proto wheels modules valkey helm redis8 kubernetes coredns clean
+.PHONY: demo test test-ci test-release test-sample test-processes test-stories test-features test-kubernetes tools test-python test-in-venv check cross-compile docs lock bench sim sweep soak soak-retry mutants fuzz compat proto wheels modules valkey valkey90 helm redis8 kubernetes coredns clean
 
 # What is installed stands in constraints.txt, so a package that comes out tomorrow changes nothing here.
 PIP_INSTALL := $(BIN)/pip install --quiet --disable-pip-version-check --constraint constraints.txt
@@ -111,7 +111,7 @@ test-stories: $(VENV)/.installed-test
 	$(BIN)/pytest -n 2 --dist loadgroup -m story $$(grep -rl --include='test_*.py' 'mark\.story' tests | sort)
 
 # Everything that tests can use, except Debian's packages (.ci/run lists those). Needs micromamba.
-tools: $(VENV)/.installed-dev modules valkey helm redis8 kubernetes
+tools: $(VENV)/.installed-dev modules valkey valkey90 helm redis8 kubernetes
 
 # Each feature of the manual on real nodes, with conda-forge's build of Valkey.
 test-features: tools
@@ -199,6 +199,11 @@ CONDA_CREATE := micromamba create --quiet --yes --override-channels --channel co
 valkey: $(VALKEY)
 $(VALKEY): | $(VENV)/.installed
 	$(CONDA_CREATE) $(abspath $(VENV))/valkey 'valkey-server=9.1'
+
+# For the tests of an older engine, and of the upgrade from it.
+valkey90: $(VENV)/valkey90/bin/valkey-server
+$(VENV)/valkey90/bin/valkey-server: | $(VENV)/.installed
+	$(CONDA_CREATE) $(abspath $(VENV))/valkey90 'valkey-server=9.0'
 
 # For the tests of the rendered chart.
 helm: $(VENV)/helm/bin/helm

@@ -50,7 +50,7 @@ LAYERS: dict[str, tuple[str, ...]] = {
     "cluster.raft": (),
     "cluster.wal": ("cluster.raft",),
     "cluster.az": (),
-    "cluster.engine": (),
+    "cluster.engine": ("cluster.rdb",),
     "cluster.value_types": (),
     "cluster.rdb": ("cluster.value_types",),
     "cluster.shard": (
@@ -77,7 +77,7 @@ LAYERS: dict[str, tuple[str, ...]] = {
     "cluster.sim": (*PURE, *PROOF, "cluster.native", ADMIN_MESSAGES),
     # The native path speaks gRPC's bytes.
     "cluster.sim.native.peer_links": (*PURE, "cluster.sim", "cluster.native", "cluster.runtime.net.codec"),
-    "cluster.sim.model": ("cluster.engine",),
+    "cluster.sim.model": ("cluster.engine", "cluster.rdb"),
     "cluster.system": PURE,
     "cluster.runtime": (*PROCESSES, "cluster.native"),
     "cluster.control": COMMANDS,

@@ -25,6 +25,7 @@ from collections.abc import Callable
 from typing import Final, Protocol, runtime_checkable
 
 from azimuth.cluster.errors import EngineError
+from azimuth.cluster.rdb.engine_format import EngineFormat
 from azimuth.cluster.types import Offset
 
 EMPTY_STREAM = Offset(0)
@@ -147,12 +148,14 @@ class Engine(OpensLanes, Protocol):
 
     `busy_reply` is the RESP error that clients get while a script blocks the engine, and is empty otherwise.
     `run_id` is the value from INFO. `splits_script_errors` is whether a line break in a script's error
-    reaches the reply, which is then not valid RESP. Both are set once the engine has booted.
+    reaches the reply, which is then not valid RESP. `format` describes the RDB data that the engine reads.
+    These three are set once the engine has booted.
     """
 
     busy_reply: bytes
     run_id: str
     splits_script_errors: bool
+    format: EngineFormat
 
     def boot(self) -> None:
         """Start the engine without data, as a replica of this node. On success the engine reports

@@ -6,6 +6,7 @@ from azimuth.cluster.front.protocol.command_table import CommandTable
 from azimuth.cluster.node.clients.manager import Clients
 from azimuth.cluster.node.setting_names import ALLOWED_COMMANDS
 from azimuth.cluster.node.settings import ClusterSettings
+from azimuth.cluster.rdb.packed import ListpackForm
 
 
 class CommandTableUpdater:
@@ -19,6 +20,7 @@ class CommandTableUpdater:
         self._reply: object = None  # the engine's reply to COMMAND
         self._allowed: frozenset[str] = frozenset()
         self.engine_version = ""  # set before `on_commands`
+        self.listpack_form = ListpackForm.ANY  # likewise
         settings.observers.append(self._on_settings_changed)
 
     def on_commands(self, reply: object) -> None:
@@ -56,6 +58,7 @@ class CommandTableUpdater:
             allowed=self._allowed,
             version=self.engine_version,
         )
+        table.listpack_form = self.listpack_form
         if clients.native_path is not None:
             clients.native_path.learn(table, runs_scripts=not clients.lanes.encloses_scripts)
         if self._users.engine is not None:

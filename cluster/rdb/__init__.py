@@ -9,6 +9,8 @@
     large_values.py  the commands for a value that is too large for one RESTORE
     exact_copy.py  commands that also keep the state of streams, for a file that can be read twice
     payload.py    the payloads of DUMP and RESTORE
+    engine_format.py  the probe that finds out which format an engine reads
+    file_conversion.py  a whole file with its listpacks in another form, and otherwise unchanged
     bloom.py      the Bloom filters that are refused
     module_data.py  the records that modules keep outside of keys
 

@@ -23,7 +23,12 @@ class Buffer:
         self._item_bytes_max = item_bytes_max
         self._chunks: list[bytes] = []  # received, but not yet joined to `data`
         self._missing = 0  # bytes that must still arrive before parsing can continue
-        self._dropped_crc = 0
+        self._dropped_crc = self._dropped_bytes = 0
+
+    @property
+    def position(self) -> int:
+        """The number of parsed bytes."""
+        return self._dropped_bytes + self.at
 
     def feed(self, chunk: bytes) -> bool:
         """Add `chunk` to the input, and return whether the parser should be resumed."""
@@ -31,7 +36,7 @@ class Buffer:
         self._missing -= len(chunk)
         if self._missing > 0:
             return False
-        self._dropped_crc = self.crc()
+        self._dropped_crc, self._dropped_bytes = self.crc(), self.position
         self.data, self.at = b"".join([self.data[self.at :], *self._chunks]), 0
         self._chunks, self._missing = [], 0
         return True

@@ -8,6 +8,7 @@ from collections.abc import Callable, Container, Iterator
 from typing import Final, NamedTuple
 
 from azimuth.cluster.rdb.encoding import RdbError, quoted, read_string
+from azimuth.cluster.rdb.engine_format import DEFAULT_FORMAT, EngineFormat
 from azimuth.cluster.rdb.large_values import VALUE_BYTES_MAX, Command, LargeValue, TooLarge, restore_command
 from azimuth.cluster.rdb.parser import (
     Aux,
@@ -47,13 +48,17 @@ class CommandReader:
         module_types: Container[str] = (),
         restore_bytes_max: int = RESTORE_BYTES_MAX,
         wants: Callable[[bytes], bool] = lambda key: True,
+        engine: EngineFormat = DEFAULT_FORMAT,
     ) -> None:
         """`module_types` are the names of the data types of the cluster's modules. A value that takes more
         than `restore_bytes_max` in the file is built by several commands. A key that `wants` rejects is
         reported once, without commands."""
         self._wants = wants
         self.parser = Parser(
-            module_types, record_bytes_max=restore_bytes_max, element_bytes_max=VALUE_BYTES_MAX
+            module_types,
+            record_bytes_max=restore_bytes_max,
+            element_bytes_max=VALUE_BYTES_MAX,
+            form=engine.form,
         )
         self._large: LargeValue | None = None  # None also while the rest of a refused value is skipped
 

@@ -31,6 +31,10 @@ class RdbError(AzimuthError):
     """RDB data is damaged, or uses a format that cannot be parsed. Parsing cannot continue."""
 
 
+class UnknownType(RdbError):
+    """RDB data has a value type or an opcode whose layout is unknown, so it cannot even be skipped."""
+
+
 class Incomplete(IndexError):
     """The data ends inside an item. Parsing can succeed only when the data has `needed` bytes."""
 

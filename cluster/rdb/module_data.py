@@ -22,7 +22,7 @@ def read_module_data(pieces: Iterable[bytes]) -> list[ModuleData]:
 
     A search module always has a record before the keys. If there is none, the rest is not read.
     """
-    parser, found = Parser(AnyName(), removes_padding=False), list[ModuleData]()
+    parser, found = Parser(AnyName()), list[ModuleData]()
     for piece in pieces:
         for event in parser.feed(piece):
             if isinstance(event, ModuleData):

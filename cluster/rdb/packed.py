@@ -5,17 +5,31 @@ Each function raises RdbError if its input is damaged.
 """
 
 from collections.abc import Callable, Iterator
+from enum import Enum
 from functools import wraps
-from itertools import pairwise
 from typing import Final
 
 from azimuth.cluster.rdb.encoding import RdbError
 
-PADDED_BYTES_MIN: Final = 16_383  # a smaller listpack has no padding
+_PADDED_SIZES: Final = (16_383, 2_097_151, 268_435_455)  # of elements with their headers; see `ListpackForm`
+PADDED_BYTES_MIN: Final = _PADDED_SIZES[0]  # a smaller listpack is the same in both forms
 _END: Final = 0xFF
 _LONG: Final = 0xFE  # in ziplists and zipmaps, a size of 4 bytes follows
 _LISTPACK_INTEGER_BYTES: Final = {0xF1: 2, 0xF2: 3, 0xF3: 4, 0xF4: 8}
 _ZIPLIST_INTEGER_BYTES: Final = {0xFE: 1, 0xC0: 2, 0xF0: 3, 0xD0: 4, 0xE0: 8}
+
+
+class ListpackForm(Enum):
+    """The way in which a server encodes the size that follows each element of a listpack.
+
+    Older servers write a leading zero byte for an element of 16,378 bytes (or 2,097,146, or 268,435,450).
+    Valkey 9.1.0 and Redis 8.8 leave it out, without a new RDB version. Each takes the other's form for
+    damage, and crashes at a read if it has loaded the value without validation.
+    """
+
+    PADDED = "padded"
+    UNPADDED = "unpadded"
+    ANY = "any"  # both are read, so nothing is converted
 
 
 def _checked(decode: Callable[[bytes], Iterator[bytes]]) -> Callable[[bytes], list[bytes]]:
@@ -35,8 +49,8 @@ def _integer(data: bytes, at: int, size: int) -> bytes:
     return b"%d" % int.from_bytes(data[at : at + size], "little", signed=True)
 
 
-def _listpack_entries(data: bytes) -> Iterator[tuple[bytes, int]]:
-    """Yield each element of a listpack, and the position of the size that follows it."""
+def _listpack_entries(data: bytes) -> Iterator[tuple[bytes, int, int]]:
+    """Yield each element of a listpack, its encoded size, and the position where that size is stored."""
     at = 6
     while (first := data[at]) != _END:
         if first < 0x80:
@@ -57,38 +71,39 @@ def _listpack_entries(data: bytes) -> Iterator[tuple[bytes, int]]:
             size = 1 + _LISTPACK_INTEGER_BYTES[first]
             element = _integer(data, at + 1, size - 1)
         at += size
-        yield element, at
-        at += (data[at] == 0) + (size.bit_length() + 6) // 7  # 7 bits in each byte; see `without_padding`
+        yield element, size, at
+        at += (data[at] == 0) + (size.bit_length() + 6) // 7  # 7 bits in each byte; see `ListpackForm`
 
 
 @_checked
 def listpack(data: bytes) -> Iterator[bytes]:
-    return (element for element, _ in _listpack_entries(data))
+    return (element for element, _, _ in _listpack_entries(data))
 
 
 def listpack_elements(data: bytes) -> Iterator[bytes]:
     """Yield the elements of a listpack one at a time, so that the caller can pause between them."""
     try:
-        yield from (element for element, _ in _listpack_entries(data))
+        yield from (element for element, _, _ in _listpack_entries(data))
     except IndexError, KeyError:
         raise RdbError("damaged: a listpack cannot be decoded") from None
 
 
-def without_padding(data: bytes) -> bytes:
-    """Return a listpack in the form that Valkey 9.1 requires. Returns `data` itself if it has that form.
-
-    Each element is followed by its size. Older servers, such as Redis 7.0, write the sizes 16,383 and
-    2,097,151 with a leading zero byte, and Valkey 9.1 takes such a listpack for damaged.
-    """
-    if b"\0\xff\xff" not in data:
+def in_form(data: bytes, form: ListpackForm) -> bytes:
+    """Return a listpack in `form`, which must not be ANY. Returns `data` itself if it has that form."""
+    # 7F equals 00 FF: a set high bit means that the size has another byte before this one.
+    old, new = (b"\x7f", b"\0\xff") if form is ListpackForm.PADDED else (b"\0\xff", b"\x7f")
+    if old + b"\xff" not in data:
         return data
+    parts, begin = [], 4
     try:
-        zeros = [at for _, at in _listpack_entries(data) if data[at] == 0]
+        for _, size, at in _listpack_entries(data):
+            if size in _PADDED_SIZES and data.startswith(old, at):
+                parts.append(data[begin:at])
+                begin = at + len(old)
     except IndexError, KeyError:
         raise RdbError("damaged: a listpack cannot be decoded") from None
-    parts = (data[after + 2 : before] for after, before in pairwise([2, *zeros, len(data)]))
-    # 00 FF becomes 7F: a set high bit means that the size has another byte before this one.
-    return (len(data) - len(zeros)).to_bytes(4, "little") + b"\x7f".join(parts) if zeros else data
+    body = new.join([*parts, data[begin:]])
+    return (4 + len(body)).to_bytes(4, "little") + body if parts else data
 
 
 @_checked

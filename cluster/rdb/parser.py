@@ -5,7 +5,7 @@ is passed on in sections. The checksum is at the end, so events can precede the 
 """
 
 import re
-from collections.abc import Container, Iterator
+from collections.abc import Callable, Container, Iterator
 from typing import Final, NamedTuple
 
 from azimuth.cluster.rdb.buffer import Buffer
@@ -13,6 +13,7 @@ from azimuth.cluster.rdb.encoding import (
     TIME_BYTES,
     VALKEY_VERSION,
     RdbError,
+    UnknownType,
     encode_length,
     encode_time,
     is_known_version,
@@ -22,15 +23,17 @@ from azimuth.cluster.rdb.encoding import (
     read_string,
     read_string_header,
     read_time,
+    skip_all,
     skip_bytes,
     skip_length,
     skip_string,
 )
-from azimuth.cluster.rdb.packed import PADDED_BYTES_MIN
+from azimuth.cluster.rdb.packed import PADDED_BYTES_MIN, ListpackForm
 from azimuth.cluster.rdb.values import (
     NO_EXPIRY,
     SINGLE_LISTPACK_TYPES,
     SINGLE_STRING_TYPES,
+    Edit,
     Kind,
     Section,
     Sections,
@@ -47,7 +50,7 @@ FUNCTION, MODULE_AUX, AUX, RESIZE, EXPIRES, SELECT, END = 0xF5, 0xF7, 0xFA, 0xFB
 _SLOT_INFO, _PRERELEASE_FUNCTION, _IDLE, _FREQUENCY, _EXPIRES_S = 0xF4, 0xF6, 0xF8, 0xF9, 0xFD
 _NO_EVICT, _HASH_TEMPLATE, KEY_METADATA = 0xF1, 0xF2, 0xF3  # only in Redis
 _SLOT_IMPORT: Final = 0xF3  # only in Valkey
-_FIRST_OPCODE: Final = 0xF0
+_FLASH_IDLE: Final = 107  # only in Redis Enterprise with flash storage; a number follows
 _CHECKSUM_VERSION: Final = 5  # earlier versions have no checksum
 _HEADER: Final = re.compile(rb"REDIS(00[0-7]\d)|VALKEY(0[89]\d|[1-9]\d\d)|REDIS(\d{4})")
 _BATCH_BYTES: Final = 1 << 20
@@ -124,17 +127,19 @@ class Parser:
         *,
         record_bytes_max: int = RECORD_BYTES_MAX,
         element_bytes_max: int | None = None,
-        removes_padding: bool = True,
+        form: ListpackForm = ListpackForm.ANY,
+        on_edit: Callable[[Edit], object] = lambda edit: None,
     ) -> None:
         """`module_types` are the names of the data types of the cluster's modules. An element of a collection
-        that is larger than `element_bytes_max` is an error. `removes_padding` is described in packed.py."""
+        that is larger than `element_bytes_max` is an error. Listpacks are converted to `form`. `on_edit` is
+        called for each of those, and for each record that is left out because no engine reads it."""
         self.version = 0  # known after the header
         self.is_complete = False  # the end has been read, and the checksum is right
         self.has_expiring_fields = False  # the records need version 80 instead of 11
         self.declared_keys: dict[int, int] = {}  # by database; old files do not declare them
         self._buffer = Buffer(element_bytes_max)
         self._module_types = module_types
-        self._removes_padding = removes_padding
+        self._form, self._on_edit = form, on_edit
         self._record_bytes_max = record_bytes_max
         self._values = ValueReader(self._buffer, is_valkey=False, module_types=module_types)
         self._batch = Records(0, [], [])
@@ -148,8 +153,13 @@ class Parser:
 
     @property
     def has_converted(self) -> bool:
-        """Whether any value so far differs from the one in the file."""
+        """Whether any value so far has another type than in the file."""
         return self._values.has_converted
+
+    @property
+    def position(self) -> int:
+        """The number of parsed bytes."""
+        return self._buffer.position
 
     @property
     def rest(self) -> bytes:
@@ -185,7 +195,8 @@ class Parser:
             buffer,
             is_valkey=is_valkey,
             module_types=self._module_types,
-            removes_padding=self._removes_padding,
+            form=self._form,
+            on_edit=self._on_edit,
         )
         expiry = b""  # of the next key
         while True:
@@ -194,8 +205,12 @@ class Parser:
             if self._batch_bytes >= _BATCH_BYTES:
                 yield self._batch
                 continue
+            if not is_valkey and (yield from buffer.read(_peek_byte)) == _FLASH_IDLE:
+                size = len((yield from buffer.raw(skip_all(skip_bytes(1), skip_length))))
+                self._on_edit(Edit(buffer.position - size, buffer.position, b""))
+                continue
             opcode = yield from buffer.read(read_byte)
-            if opcode < _FIRST_OPCODE:
+            if self._values.knows(opcode):
                 yield from self._key(opcode, expiry)
                 expiry = b""
             elif opcode == EXPIRES:
@@ -221,7 +236,7 @@ class Parser:
         data, begin = self._buffer.data, self._buffer.at
         _, keys, records = self._batch
         size, bytes_max, limit = len(data), self._record_bytes_max, begin + _BATCH_BYTES
-        checked = {*SINGLE_LISTPACK_TYPES, _LIST} if self._removes_padding else set()
+        checked = set() if self._form is ListpackForm.ANY else {*SINGLE_LISTPACK_TYPES, _LIST}
         try:
             while begin < limit:
                 at = begin + 1 + TIME_BYTES if data[begin] == EXPIRES else begin
@@ -313,7 +328,10 @@ class Parser:
         elif not is_valkey and opcode == _HASH_TEMPLATE:
             yield from discarded(self._values.read_template())
         elif is_valkey or opcode != _NO_EVICT:
-            raise RdbError(f"it has a record of kind {opcode}, which Azimuth does not know")
+            raise UnknownType(
+                f"it has the value type or opcode {opcode} at byte {buffer.position - 1}, which Azimuth does "
+                "not know"
+            )
 
     def _module_data(self) -> Iterator[Event | None]:
         module_id = yield from self._buffer.read(read_length)
@@ -351,6 +369,10 @@ def skip_key_metadata(buffer: Buffer, values: ValueReader) -> Sections:
     for _ in range((yield from buffer.read(read_length))):
         yield from buffer.raw(skip_bytes(4))
         yield from skipped(values.module_data())
+
+
+def _peek_byte(data: bytes, at: int) -> tuple[int, int]:
+    return data[at], at
 
 
 def read_byte(data: bytes, at: int) -> tuple[int, int]:

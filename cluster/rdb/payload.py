@@ -15,14 +15,17 @@ from azimuth.cluster.rdb.encoding import (
     read_time,
     skip_string,
 )
+from azimuth.cluster.rdb.packed import ListpackForm
 from azimuth.cluster.rdb.parser import KEY_METADATA, read_byte, skip_key_metadata
 from azimuth.cluster.rdb.values import (
     NO_EXPIRY,
+    Edit,
     Kind,
     Section,
     Sections,
     Type,
     ValueReader,
+    apply_edits,
     module_refusal,
     module_type_name,
 )
@@ -36,7 +39,9 @@ _NEWER_TYPES: Final[dict[int, int]] = {
 }
 # A listpack is decompressed in one step, which blocks the node. Redis's default limit is 64 kB.
 _LISTPACK_BYTES_MAX: Final = 4 << 20
+_ANY_LISTPACK_BYTES: Final = 1 << 32
 _LISTPACK_TYPES: Final = range(Type.STREAM_1, Type.STREAM_3 + 1)
+_REDIS_LISTPACK_TYPES: Final = (23, 25, 26, 27, 29, 30, 31, KEY_METADATA)
 _REDIS_EXPIRING_TYPES: Final = range(22, 26)
 _INCOMPLETE: Final = "damaged: it is incomplete"
 _STEP_WORK, _SECTION_WORK = 32 << 10, 32  # work is counted in bytes; a section costs as much as that many
@@ -88,7 +93,13 @@ def last_field_expiry(payload: bytes) -> int | None:
     return last
 
 
-def convert_payload(payload: bytes, module_types: Container[str] | None = None) -> bytes:
+def convert_payload(
+    payload: bytes,
+    module_types: Container[str] | None = None,
+    *,
+    keeps_redis_types: bool = False,
+    form: ListpackForm = ListpackForm.ANY,
+) -> bytes:
     """Return a payload of any Redis or Valkey in the engine's format. Raises RdbError with the reason if its
     value must not be restored. A module's value is refused unless its type is in `module_types`, if given."""
     name = payload_module_type(payload)
@@ -96,7 +107,16 @@ def convert_payload(payload: bytes, module_types: Container[str] | None = None) 
         raise RdbError(module_refusal(name))
     if name and bloom.has_expansion_1(payload[1 : bloom.HEADER_BYTES_MAX]):
         raise RdbError(bloom.EXPANSION_1_REFUSAL)
-    steps = conversion(payload)
+    return _finished(conversion(payload, keeps_redis_types=keeps_redis_types, form=form))
+
+
+def payload_in_form(payload: bytes, form: ListpackForm) -> bytes:
+    """Return a payload with its listpacks in `form`, and with the same type and version. Returns `payload`
+    itself if it needs no change, or if it is damaged or unknown, which is for the engine to report."""
+    return _finished(_form_conversion(payload, form, _ANY_LISTPACK_BYTES))
+
+
+def _finished(steps: Generator[None, None, bytes]) -> bytes:
     try:
         while True:
             next(steps)
@@ -128,43 +148,62 @@ def payload_sections(payload: bytes) -> tuple[Type, Iterator[Section]]:
 
 
 def conversion(
-    payload: bytes, *, keeps_redis_types: bool = False, removes_padding: bool = True
+    payload: bytes, *, keeps_redis_types: bool = False, form: ListpackForm = ListpackForm.ANY
 ) -> Generator[None, None, bytes]:
     """Convert a payload as `convert_payload` does, and yield after each few milliseconds of work.
 
     A payload with an unknown version or a wrong checksum is returned unchanged, for the engine to report.
     `keeps_redis_types` is for an engine that is Redis 7.4 or later: its own types are only checked.
-    `removes_padding` must be False for an engine that needs it (packed.py).
+    Listpacks are converted to `form`.
     """
+    payload = yield from _form_conversion(payload, form, _LISTPACK_BYTES_MAX)
     version = payload_version(payload)
     if not is_known_version(version):
         return payload
     is_redis = COMMON_VERSION < version < VALKEY_VERSION  # with the type numbers of Redis 7.4 and later
     is_readable = version <= COMMON_VERSION or version == VALKEY_VERSION or (is_redis and keeps_redis_types)
     number = payload[0]
-    must_parse = (
-        number == Type.HASH_EXPIRING
-        or (is_redis and (number in _REDIS_EXPIRING_TYPES if is_readable else number > Type.HASH_EXPIRING))
-        or (removes_padding and number in _LISTPACK_TYPES and version != VALKEY_VERSION)
+    must_parse = number == Type.HASH_EXPIRING or (
+        is_redis and (number in _REDIS_EXPIRING_TYPES if is_readable else number > Type.HASH_EXPIRING)
     )
     if is_readable and not must_parse:
         return payload
-    checksum = int.from_bytes(payload[-8:], "little")
-    if checksum != crc64(memoryview(payload)[:-8]) and (checksum or not is_redis):  # Redis 8.4 may omit it
+    if not _has_right_checksum(payload, is_redis=is_redis):
         return payload
     if not must_parse:
         return make_payload(number, payload[1:-_TRAILER_BYTES]) if number < Type.HASH_EXPIRING else payload
     buffer = Buffer()
     buffer.feed(payload[:-_TRAILER_BYTES])
-    values = ValueReader(
-        buffer,
-        is_valkey=not is_redis,
-        removes_padding=removes_padding,
-        listpack_bytes_max=_LISTPACK_BYTES_MAX,
-    )
+    values = ValueReader(buffer, is_valkey=not is_redis, listpack_bytes_max=_LISTPACK_BYTES_MAX)
     value_type, value = yield from _read_value(buffer, values)
-    is_kept = is_readable and (is_redis or not values.has_converted)
-    return payload if is_kept else make_payload(value_type, value)
+    return payload if is_readable else make_payload(value_type, value)
+
+
+def _has_right_checksum(payload: bytes, *, is_redis: bool) -> bool:
+    checksum = int.from_bytes(payload[-8:], "little")
+    return checksum == crc64(memoryview(payload)[:-8]) or (is_redis and not checksum)  # Redis 8.4 may omit it
+
+
+def _form_conversion(payload: bytes, form: ListpackForm, bytes_max: int) -> Generator[None, None, bytes]:
+    """Convert a payload as `payload_in_form` does, in steps. Listpacks above `bytes_max` stay as they are."""
+    if form is ListpackForm.ANY or not is_known_version(version := payload_version(payload)):
+        return payload
+    is_redis = COMMON_VERSION < version < VALKEY_VERSION
+    if payload[0] not in _LISTPACK_TYPES and not (is_redis and payload[0] in _REDIS_LISTPACK_TYPES):
+        return payload
+    buffer, edits = Buffer(), list[Edit]()
+    buffer.feed(payload[:-_TRAILER_BYTES])
+    values = ValueReader(
+        buffer, is_valkey=not is_redis, form=form, on_edit=edits.append, listpack_bytes_max=bytes_max
+    )
+    try:
+        yield from _read_value(buffer, values)
+    except RdbError:
+        return payload
+    if not edits or not _has_right_checksum(payload, is_redis=is_redis):
+        return payload
+    body = apply_edits(payload[:-8], 0, edits)
+    return body + crc64(body).to_bytes(8, "little")
 
 
 def _read_value(buffer: Buffer, values: ValueReader) -> Generator[None, None, tuple[int, bytes]]:

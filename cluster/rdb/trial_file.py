@@ -55,7 +55,7 @@ class TrialFile(Parser):
     """A parser that passes the rewritten file to `write`, as it is given the original with `add`."""
 
     def __init__(self, keys: Keys, write: Callable[[bytes], object]) -> None:
-        super().__init__(removes_padding=False)
+        super().__init__()
         self.is_written = False  # the rewritten file is complete
         self._keys = keys
         self._write = write

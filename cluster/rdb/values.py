@@ -13,11 +13,12 @@ the kind PROGRESS, which are not part of the value.
 | hash with a template (8.10) | a plain hash |
 | stream (8.6, 8.8) | a stream without idempotent producers; an unnamed consumer gets what XNACK released |
 | array (8.8) | refused |
-| any listpack with padding (7.0) | a listpack without it: see `packed.without_padding` |
+
+Listpacks are converted to the form that the caller names (`packed.ListpackForm`).
 """
 
 import heapq
-from collections.abc import Callable, Container, Generator, Iterator
+from collections.abc import Callable, Container, Generator, Iterable, Iterator
 from enum import Enum, IntEnum, auto
 from functools import partial
 from itertools import islice
@@ -29,6 +30,7 @@ from azimuth.cluster.rdb.encoding import (
     TIME_BYTES,
     RdbError,
     Skip,
+    UnknownType,
     encode_length,
     encode_string,
     encode_time,
@@ -42,6 +44,7 @@ from azimuth.cluster.rdb.encoding import (
     skip_string,
     within,
 )
+from azimuth.cluster.rdb.packed import ListpackForm
 
 # The engine logs the expiry of up to 1,024 fields as one command, which must fit into a log entry.
 EXPIRING_FIELD_BYTES_MAX: Final = 64 << 10
@@ -108,7 +111,24 @@ class Section(NamedTuple):
     data: bytes
 
 
+class Edit(NamedTuple):
+    """A replacement for the input's bytes from `begin` to `end`."""
+
+    begin: int
+    end: int
+    data: bytes
+
+
 Sections = Iterator[Section | None]  # None asks for more input
+
+
+def apply_edits(data: bytes, position: int, edits: Iterable[Edit]) -> bytes:
+    """Return `data`, which begins at `position` of the input, with the ordered `edits` that lie within it."""
+    parts, at = list[bytes](), 0
+    for begin, end, new in edits:
+        parts += (data[at : begin - position], new)
+        at = end - position
+    return b"".join([*parts, data[at:]])
 
 
 def module_type_name(module_id: int) -> str:
@@ -133,25 +153,30 @@ class ValueReader:
         *,
         is_valkey: bool,
         module_types: Container[str] = (),
-        removes_padding: bool = True,
-        listpack_bytes_max: int = 64 << 20,
+        form: ListpackForm = ListpackForm.ANY,
+        on_edit: Callable[[Edit], object] = lambda edit: None,
+        listpack_bytes_max: int = 512 << 20,
     ) -> None:
-        """`listpack_bytes_max` limits the decompressed size of the listpacks that a conversion decodes."""
+        """`on_edit` is called for each listpack that is converted to `form`. `listpack_bytes_max` limits the
+        decompressed size of the listpacks that a conversion decodes."""
         self.refusal = ""
         self.omissions: set[str] = set()
-        self.has_converted = False  # some value so far differs from its input
-        self._removes_padding = removes_padding
+        self.has_converted = False  # some value so far has got another type
+        self._form, self._on_edit = form, on_edit
         self._listpack_bytes_max = listpack_bytes_max
         self._buffer = buffer
         self._types = _VALKEY_TYPES if is_valkey else _REDIS_TYPES
         self._module_types = module_types
         self._templates: dict[int, list[bytes]] = {}  # the encoded field names of each hash template
 
+    def knows(self, number: int) -> bool:
+        return number in self._types
+
     def read(self, number: int) -> tuple[Type, Sections]:
         """Start to read a value of type `number`. Return its type in the engine's format, and its sections.
-        Raises RdbError if the type is unknown, because such a value cannot even be skipped."""
-        if number not in self._types:
-            raise RdbError(f"its value has type {number}, which Azimuth does not know")
+        Raises UnknownType."""
+        if not self.knows(number):
+            raise UnknownType(f"its value has type {number}, which Azimuth does not know")
         self.refusal = ""
         converted, read = self._types[number]
         self.has_converted |= self._types is _REDIS_TYPES and number >= Type.HASH_EXPIRING
@@ -175,36 +200,38 @@ class ValueReader:
         return count
 
     def _single_listpack(self) -> Sections:
-        if not self._removes_padding:
+        if self._form is ListpackForm.ANY:
             yield from self._string()
             return
-        yield Section(Kind.BYTES, self._without_padding((yield from self._buffer.raw(skip_string))))
+        yield Section(Kind.BYTES, self._in_form((yield from self._buffer.raw(skip_string))))
 
     def _listpack_nodes(self, skip_prefix: Skip) -> Sections:
         """Copy the nodes of a list or a stream. Each has a prefix and then a listpack, except for a list's
         plain nodes."""
         for section in self._collection(skip_all(skip_prefix, skip_string)):
-            if section is None or section.kind is Kind.COUNT or not self._removes_padding:
+            if section is None or section.kind is Kind.COUNT or self._form is ListpackForm.ANY:
                 yield section
                 continue
             data, at, parts = section.data, 0, list[bytes]()
             while at < len(data):
                 begin = skip_prefix(data, at)
                 prefix, at = data[at:begin], skip_string(data, begin)
-                is_plain = prefix == bytes([PLAIN_NODE])
-                parts += (prefix, data[begin:at] if is_plain else self._without_padding(data[begin:at]))
+                node, is_plain = data[begin:at], prefix == bytes([PLAIN_NODE])
+                parts += (prefix, node if is_plain else self._in_form(node, len(data) - at))
             yield Section(Kind.ELEMENTS, b"".join(parts))
 
-    def _without_padding(self, string: bytes) -> bytes:
-        """Remove the padding from a listpack that is given and returned as an encoded string."""
+    def _in_form(self, string: bytes, bytes_after: int = 0) -> bytes:
+        """Convert a listpack that is given and returned as an encoded string. The parser has read
+        `bytes_after` more bytes since its end."""
         (_, size), _ = read_string_header(string, 0)
-        if not packed.PADDED_BYTES_MIN <= size <= self._listpack_bytes_max:
+        if self._form is ListpackForm.ANY or not packed.PADDED_BYTES_MIN <= size <= self._listpack_bytes_max:
             return string
-        listpack = packed.without_padding(read_string(string, 0)[0])
+        listpack = packed.in_form(read_string(string, 0)[0], self._form)
         if len(listpack) == size:
             return string
-        self.has_converted = True
-        return encode_string(listpack)
+        end, converted = self._buffer.position - bytes_after, encode_string(listpack)
+        self._on_edit(Edit(end - len(string), end, converted))
+        return converted
 
     def _valkey_expiring_hash(self) -> Sections:
         def skip_field(data: bytes, at: int) -> int:
@@ -224,7 +251,7 @@ class ValueReader:
 
     def _listpack(self) -> Generator[Section | None, None, list[bytes]]:
         """Read a listpack, and return its decoded elements."""
-        string = yield from self._buffer.raw(skip_string)
+        string = self._in_form((yield from self._buffer.raw(skip_string)))
         if read_string_header(string, 0)[0][1] > self._listpack_bytes_max:
             raise RdbError(f"it is a listpack of more than {self._listpack_bytes_max >> 20} MB")
         items = []

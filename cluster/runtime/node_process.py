@@ -59,6 +59,7 @@ from azimuth.cluster.node.data_directory.files import SNAPSHOTS_NAME
 from azimuth.cluster.node.native_handoff import enable_handoff
 from azimuth.cluster.node.shutdown import leave
 from azimuth.cluster.raft.messages import Entry, HardState
+from azimuth.cluster.rdb.engine_format import DEFAULT_FORMAT
 from azimuth.cluster.runtime.auto_replace import AutoReplacer
 from azimuth.cluster.runtime.consistency.checker import ConsistencyChecker
 from azimuth.cluster.runtime.delayed_start import DelayedStartHandler
@@ -444,7 +445,11 @@ class NodeProcess:
         self.node.disk_guard.on_refusal_changed.add(memory.refuse_writes)
         self.node.disk_guard.enable(None if self.engine is None else self.engine.ask_info)
         links = self.node.migration.links = SourceLinks(
-            lambda: self.topology, self._binary, [one.file for one in self.modules], self.node.migration
+            lambda: self.topology,
+            self._binary,
+            [one.file for one in self.modules],
+            self.node.migration,
+            lambda: DEFAULT_FORMAT if self.engine is None else self.engine.format,
         )
         self.replication = MigrationAdmin(self.node, links)
         self.archive = ProcessArchive(self.node, self.settings, self._config_path, self.keys)

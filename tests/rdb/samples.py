@@ -10,22 +10,29 @@ from typing import Any
 import pytest
 
 from azimuth.cluster.rdb.encoding import crc64, encode_length, encode_string, encode_time
+from azimuth.cluster.rdb.engine_format import EngineFormat
+from azimuth.cluster.system.valkey.trial import probe_format
 from tests.backups.stock_server import LIBRARY, Valkey, connect
-from tests.support.stock_engine import redis8_binary, redis_binary, valkey_binary
+from tests.support.stock_engine import redis8_binary, redis_binary, valkey90_binary, valkey_binary
 
 AT_MS = 1 << 45
 BINARIES = {"redis7": redis_binary, "redis8": redis8_binary, "valkey": valkey_binary}
+ENGINES = {"valkey": valkey_binary, "valkey90": valkey90_binary, "redis8": redis8_binary}
 
 
 @contextmanager
 def server_of(kind: str, directory: Path) -> Iterator[Valkey]:
-    if (binary := BINARIES[kind]()) is None:
+    if (binary := (BINARIES | ENGINES)[kind]()) is None:
         pytest.skip(f"{kind} is not installed")
     server = Valkey(directory / kind, Path(binary))
     try:
         yield server
     finally:
         server.close()
+
+
+def format_of(kind: str) -> EngineFormat:
+    return probe_format(Path((BINARIES | ENGINES)[kind]() or pytest.skip(f"{kind} is not installed")))
 
 
 def saved(server: Valkey) -> bytes:

@@ -18,6 +18,7 @@ from tests.rdb.samples import (
     compressed_run,
     contents,
     fill,
+    format_of,
     in_database,
     lengths,
     module_id,
@@ -69,7 +70,7 @@ def apply(engine, events):
 @pytest.mark.parametrize("bytes_max", [AS_RESTORE, AS_COMMANDS])
 def test_commands_recreate_every_key_of_a_real_server(source, engine, bytes_max):
     data, expected = source
-    events = read(data, restore_bytes_max=bytes_max)
+    events = read(data, restore_bytes_max=bytes_max, engine=format_of("valkey"))
     found = apply(engine, events)
     assert found.keys() == expected.keys()
     for key in expected:
@@ -187,8 +188,8 @@ def test_bytes_after_the_end_are_kept():
         (b"REDIS0080", "RDB version 80"),
         (rdb_file(11, STRING)[:-3], "truncated"),
         (rdb_file(11, STRING).replace(b"after", b"After"), "checksum"),
-        (rdb_file(14, record(77, b"new")), "key 'new': its value has type 77"),
-        (rdb_file(80, record(24, b"new")), "key 'new': its value has type 24"),
+        (rdb_file(14, record(77, b"new")), "value type or opcode 77 at byte 11"),
+        (rdb_file(80, record(24, b"new")), "value type or opcode 24 at byte 11"),
         (rdb_file(80, b"\xf3"), "slots were moving"),
         (rdb_file(8, record(6, b"k", module_id("hellotype"))), "key 'k': .* hellotype"),
     ],

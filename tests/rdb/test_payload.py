@@ -14,6 +14,7 @@ from tests.rdb.samples import (
     contents,
     dump,
     fill,
+    format_of,
     lengths,
     listpack,
     module_id,
@@ -33,9 +34,10 @@ def test_every_payload_of_a_real_server_can_be_restored(kind, tmp_path_factory):
         server_of("valkey", tmp_path_factory.mktemp("to")) as target,
     ):
         fill(source.client, kind)
+        form = format_of("valkey").form
         for key in source.client.keys("*"):
             payload, expire_ms = source.client.dump(key), max(source.client.pexpiretime(key), 0)
-            converted = convert_payload(payload)
+            converted = convert_payload(payload, form=form)
             assert converted is payload or kind != "valkey"
             target.client.restore(key, expire_ms, converted, absttl=True)
         assert contents(target.client) == contents(source.client)

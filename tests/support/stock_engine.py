@@ -128,6 +128,12 @@ def conda_valkey_binary() -> str | None:
     return str(path) if path.exists() else None
 
 
+def valkey90_binary() -> str | None:
+    """Return the path of the Valkey 9.0 that `make valkey90` installs, or None if it is not installed."""
+    path = Path(sys.prefix) / "valkey90" / "bin" / "valkey-server"
+    return str(path) if path.exists() else None
+
+
 def redis_binary() -> str | None:
     """Return the path of `redis-server` (Debian's Redis 7), or None if it is not installed."""
     return shutil.which("redis-server")

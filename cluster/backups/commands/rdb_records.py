@@ -67,7 +67,7 @@ class Reader:
     def _read(
         self, pieces: Iterable[bytes], bytes_max: int, version_min: int
     ) -> Iterator[Records | LargeRecord]:
-        parser = Parser(record_bytes_max=bytes_max, removes_padding=False)
+        parser = Parser(record_bytes_max=bytes_max)
         try:
             for piece in pieces:
                 for event in parser.feed(piece):

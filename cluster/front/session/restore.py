@@ -74,8 +74,6 @@ def error_rewrite(args: list[bytes]) -> Rewrite | None:
 
 def _start_conversion(payload: bytes, table: CommandTable) -> Generator[None, None, bytes]:
     """Start to convert `payload` for the engine whose commands are in `table`. Redis has HEXPIRE from 7.4 on,
-    every supported Valkey has CLIENT CAPA, and Valkey has CLUSTERSCAN from 9.1 on."""
+    and every supported Valkey has CLIENT CAPA."""
     is_recent_redis = "hexpire" in table.specs and not table.name_of([b"client", b"capa"])
-    return conversion(
-        payload, keeps_redis_types=is_recent_redis, removes_padding="clusterscan" in table.specs
-    )
+    return conversion(payload, keeps_redis_types=is_recent_redis, form=table.listpack_form)

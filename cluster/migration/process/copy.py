@@ -8,6 +8,7 @@ from azimuth.cluster.migration.link import CopyCommand
 from azimuth.cluster.migration.process.connection import CannotFollow, SourceError
 from azimuth.cluster.rdb.commands import RESTORE_BYTES_MAX, CommandReader, KeyCommands
 from azimuth.cluster.rdb.encoding import RdbError, quoted
+from azimuth.cluster.rdb.engine_format import DEFAULT_FORMAT, EngineFormat
 from azimuth.cluster.rdb.parser import Aux, Library, ModuleData, Refused
 from azimuth.cluster.runtime.valkey.index_records import (
     RECORD_TYPES,
@@ -36,6 +37,7 @@ class CopyDecoder:
         wants: Callable[[bytes], bool],
         module_types: Container[str],
         load_indexes: LoadIndexes | None = None,
+        engine: EngineFormat = DEFAULT_FORMAT,
     ) -> None:
         """`wants(key)` selects the keys. `module_types` names the data types of this cluster's modules.
         `load_indexes` is None if the file's index definitions are not wanted."""
@@ -45,7 +47,7 @@ class CopyDecoder:
         self.index_records: list[ModuleData] = []  # only wanted ones that define something
         self._wants = wants
         self._load_indexes = load_indexes
-        self._reader = CommandReader(module_types, wants=wants)
+        self._reader = CommandReader(module_types, wants=wants, engine=engine)
         self._omissions: set[str] = set()
 
     @property

@@ -15,6 +15,7 @@ from azimuth.cluster.migration.process.discovery import Discovery, Slots
 from azimuth.cluster.migration.process.link import LinkState, SourceLink
 from azimuth.cluster.migration.record import Definition, Position, Source
 from azimuth.cluster.rdb.encoding import RdbError, read_string
+from azimuth.cluster.rdb.engine_format import DEFAULT_FORMAT, EngineFormat
 from azimuth.cluster.rdb.parser import FUNCTION
 from azimuth.cluster.rdb.payload import convert_payload
 from azimuth.cluster.runtime.valkey.index_records import load_index_records
@@ -48,9 +49,11 @@ class SourceLinks:
         binary: Path,
         modules: Sequence[ModuleFile],
         migration: Migration,
+        engine_format: Callable[[], EngineFormat] = lambda: DEFAULT_FORMAT,
     ) -> None:
         """`binary` and `modules` are those of the node's engine, and read the source's index definitions.
-        `migration` commits the addresses that the links learn."""
+        `migration` commits the addresses that the links learn. Values are converted to `engine_format()`."""
+        self._engine_format = engine_format
         self.states: dict[str, LinkState] = defaultdict(LinkState)  # by the source shard's name
         self._topology = topology
         self._load_indexes = partial(load_index_records, binary, modules)
@@ -102,14 +105,21 @@ class SourceLinks:
             position,
             events,
             self.states[source.name],
-            lambda: CopyDecoder(events.wants, ANY_TYPE, self._load_indexes if events.wants_indexes else None),
+            lambda: CopyDecoder(
+                events.wants,
+                ANY_TYPE,
+                self._load_indexes if events.wants_indexes else None,
+                self._engine_format(),
+            ),
         )
 
     def convert_restore(self, words: Sequence[bytes]) -> Sequence[Sequence[bytes]]:
+        engine = self._engine_format()
         try:
-            return [[*words[:3], convert_payload(words[3]), *words[4:]]]
+            payload = convert_payload(words[3], keeps_redis_types=engine.has_redis_types, form=engine.form)
         except RdbError as error:
             raise ValueError(str(error)) from None
+        return [[*words[:3], payload, *words[4:]]]
 
     def libraries_in(self, payload: bytes) -> Sequence[bytes]:
         body, at, libraries = payload[:-PAYLOAD_TRAILER_BYTES], 0, []

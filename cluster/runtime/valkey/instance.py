@@ -42,6 +42,7 @@ from azimuth.cluster.front.commands.parameters import (
 from azimuth.cluster.front.protocol.lua import PLACE_SETTING
 from azimuth.cluster.front.protocol.resp import encode_command
 from azimuth.cluster.front.session.slow_log import OWN_CLIENT_NAME
+from azimuth.cluster.rdb.engine_format import EngineFormat, probe_commands, probed_format
 from azimuth.cluster.runtime.memory.engine import EngineMemory, decay_command
 from azimuth.cluster.runtime.valkey import rdb_version
 from azimuth.cluster.runtime.valkey.connections import Admin, Feed, LaneLink, Tap
@@ -52,7 +53,7 @@ from azimuth.cluster.runtime.valkey.process import DUMP_NAME, EngineProcess
 from azimuth.cluster.runtime.valkey.rdb_transfer import receive_dump, send_snapshot, take_dump
 from azimuth.cluster.runtime.valkey.state import EngineState
 from azimuth.cluster.search.queries.rescan import COMMANDS_TO_RESCAN
-from azimuth.cluster.system.valkey.binary import EMPTY_RDB, check_rdb_version, command_line, version_in_info
+from azimuth.cluster.system.valkey.binary import EMPTY_RDB, command_line, version_in_info
 from azimuth.cluster.system.valkey.modules import MODULE_SETTINGS, listed_modules, versions_of
 from azimuth.cluster.types import Offset
 
@@ -171,6 +172,15 @@ class EngineInstance:
         admin.call(lambda reply: None, "CLIENT", "SETNAME", OWN_CLIENT_NAME)
         self._admin = admin
 
+    async def _probe_format(self) -> EngineFormat:
+        replies = list[object]()
+        for words in probe_commands():
+            try:
+                replies.append(await self._ask(*words))
+            except EngineError as error:
+                replies.append(error)
+        return probed_format(replies)
+
     async def _introduce(self) -> None:
         """Configure a newly started engine, and make it a replica of this node.
 
@@ -179,7 +189,7 @@ class EngineInstance:
         """
         info = parse_info(await self._ask("INFO", "server", "memory"))
         version = version_in_info(info)
-        check_rdb_version(await self._ask("FUNCTION", "DUMP"))
+        self.engine.format = await self._probe_format()
         self.shrinks_in_place = info.get("mem_allocator") == "libc" and sys.platform == "linux"
         await self._ask("CONFIG", "SET", "masterauth", self.secret)
         self._version = version.split()[-1]

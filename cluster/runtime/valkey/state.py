@@ -8,6 +8,7 @@ from pathlib import Path
 
 from azimuth.cluster.engine.protocol import EngineEvents
 from azimuth.cluster.errors import EngineError
+from azimuth.cluster.rdb.engine_format import DEFAULT_FORMAT, EngineFormat
 from azimuth.cluster.runtime.memory.node import NodeMemory
 from azimuth.cluster.system.valkey.binary import BACKLOG, GUARD, MAXCLIENTS
 from azimuth.cluster.system.valkey.modules import InstalledModule, ModuleFile
@@ -68,6 +69,7 @@ class EngineState:
     import_mode: bool | None = field(default=None, init=False)  # None: it was never turned on
     run_id: str = field(default="", init=False)
     splits_script_errors: bool = field(default=False, init=False)
+    format: EngineFormat = field(default=DEFAULT_FORMAT, init=False)
     busy_reply: bytes = field(default=b"", init=False)
     trouble: str = field(default="", init=False)  # why the engine last died; "" once it has booted again
     deaths_in_a_row: int = field(default=0, init=False)  # without having booted in between

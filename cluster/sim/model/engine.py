@@ -40,6 +40,7 @@ import msgpack
 
 from azimuth.cluster.engine.protocol import EMPTY_STREAM, EngineEvents, Lane, checked_name
 from azimuth.cluster.errors import EngineError
+from azimuth.cluster.rdb.engine_format import DEFAULT_FORMAT
 from azimuth.cluster.sim.model import connection_commands, data, functions
 from azimuth.cluster.sim.model import move as model_move
 from azimuth.cluster.sim.model import snapshot as model_snapshot
@@ -99,6 +100,7 @@ class ModelEngine:
         self.events = events
         self.run_id = "0" * 40  # all model engines scan in the same order
         self.splits_script_errors = False
+        self.format = DEFAULT_FORMAT
         self.parameters: dict[bytes, bytes] = {}
         self.import_mode = False
         self.has_functions = False  # clients may send FUNCTION; set this before `boot`

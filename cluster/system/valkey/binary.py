@@ -14,7 +14,6 @@ from pathlib import Path
 
 from azimuth.cluster.engine.protocol import DATABASES
 from azimuth.cluster.errors import EngineError
-from azimuth.cluster.rdb.encoding import is_known_version
 from azimuth.cluster.system.directory import expanded
 from azimuth.cluster.system.valkey.modules import ModuleFile, module_options
 
@@ -93,18 +92,6 @@ def check_engine(path: Path) -> str:
     if found is None:
         raise EngineError(f"engine {str(path)!r}: neither a Valkey nor a Redis server")
     return checked_version(found[1], found[2])
-
-
-def check_rdb_version(function_dump: object) -> None:
-    """Raise EngineError if the engine writes an RDB format that Azimuth cannot read, because every snapshot
-    would then be rejected. `function_dump` is the engine's reply to FUNCTION DUMP, which has that version."""
-    if not isinstance(function_dump, bytes):
-        raise EngineError(f"the engine does not answer FUNCTION DUMP: {function_dump}")
-    if not is_known_version(version := int.from_bytes(function_dump[-10:-8], "little")):
-        raise EngineError(
-            f"the engine writes RDB version {version}, which this version of azimuth cannot read, so no "
-            "snapshot would be accepted: upgrade azimuth, or use an older engine"
-        )
 
 
 def checked_version(product: str, version: str) -> str:

@@ -18,12 +18,12 @@ import hiredis
 
 from azimuth.cluster.errors import EngineError
 from azimuth.cluster.front.protocol.resp import encode_command
+from azimuth.cluster.rdb.engine_format import EngineFormat, probe_commands, probed_format
 from azimuth.cluster.system.valkey.binary import (
     BACKLOG,
     GUARD,
     MAXCLIENTS,
     SOCKET_PATH_BYTES_MAX,
-    check_rdb_version,
     command_line,
     describe_exit,
     guarded,
@@ -55,7 +55,7 @@ def try_engine(
     """
     try:
         with trial_engine(path, timeout_s, modules) as socket_path:
-            check_rdb_version(ask(socket_path, b"FUNCTION", b"DUMP"))
+            _format_of(socket_path)
             return listed_modules(ask(socket_path, b"MODULE", b"LIST"), modules) if modules else ()
     except _PathTooLong:
         if modules:
@@ -101,6 +101,17 @@ def can_defragment(path: Path) -> bool:
             return ask(socket_path, b"CONFIG", b"SET", b"activedefrag", b"yes") == b"OK"
     except EngineError:
         return False
+
+
+def probe_format(path: Path) -> EngineFormat:
+    """Start the engine at `path`, and return which RDB data it reads. This takes about 0.1 s. Raises
+    EngineError if the engine does not answer."""
+    with trial_engine(path, IDENTIFY_TIMEOUT_S, ()) as socket_path:
+        return _format_of(socket_path)
+
+
+def _format_of(socket_path: Path) -> EngineFormat:
+    return probed_format([ask(socket_path, *words) for words in probe_commands()])
 
 
 def ask(socket_path: Path, *words: bytes) -> object:

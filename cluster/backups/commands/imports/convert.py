@@ -8,7 +8,8 @@ from azimuth.cluster.backups.commands.imports.engine import TargetEngine, read_e
 from azimuth.cluster.backups.commands.imports.survey import FileSurvey
 from azimuth.cluster.backups.commands.store import open_new
 from azimuth.cluster.errors import ConfigError, SnapshotInvalid
-from azimuth.cluster.rdb.encoding import crc64, encode_length, encode_string
+from azimuth.cluster.rdb.encoding import RdbError, crc64, encode_length, encode_string
+from azimuth.cluster.rdb.file_conversion import FileConverter
 from azimuth.cluster.rdb.parser import (
     END,
     FUNCTION,
@@ -25,22 +26,40 @@ from azimuth.cluster.runtime.valkey.rdb_version import CHECKSUM_BYTES, COMMON_HE
 
 def convert(survey: FileSurvey, engine: TargetEngine, target: DataFile, report: Report) -> None:
     """Write the surveyed file's data to the new file `target`. Raises AzimuthError on failure."""
-    crc, waiting = 0, bytearray()
+    waiting, converted = bytearray(), _with_other_types if survey.needs_other_types else _with_edits
     try:
         with open_new(target.path) as descriptor:
             write = writer(descriptor, target.keys)
-            for piece in _converted(survey, engine, report):
-                crc = crc64(piece, crc)
+            for piece in converted(survey, engine, report):
                 waiting += piece
                 if len(waiting) >= PIECE_BYTES:
                     write(bytes(waiting))
                     waiting.clear()
-            write(bytes(waiting) + crc.to_bytes(CHECKSUM_BYTES, "little"))
+            write(bytes(waiting))
     except OSError as error:
         raise ConfigError(
             f"{survey.file.label}: its converted copy cannot be written to {target.path.parent}: "
             f"{error.strerror}; set TMPDIR to another directory"
         ) from None
+
+
+def _with_edits(survey: FileSurvey, engine: TargetEngine, report: Report) -> Iterator[bytes]:
+    converter = FileConverter(engine.format.form)
+    try:
+        for piece in DataFile(survey.file.path).pieces():
+            yield converter.feed(piece)
+            report("converting", converter.parser.position, survey.file.size)
+        yield converter.finish()
+    except RdbError:
+        raise SnapshotInvalid(f"{survey.file.label}: it changed while it was read") from None
+
+
+def _with_other_types(survey: FileSurvey, engine: TargetEngine, report: Report) -> Iterator[bytes]:
+    crc = 0
+    for piece in _converted(survey, engine, report):
+        crc = crc64(piece, crc)
+        yield piece
+    yield crc.to_bytes(CHECKSUM_BYTES, "little")
 
 
 def _converted(survey: FileSurvey, engine: TargetEngine, report: Report) -> Iterator[bytes]:

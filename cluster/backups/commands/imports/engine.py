@@ -1,8 +1,7 @@
 """Describes which RDB data the engine of an import's target cluster reads."""
 
-import re
 import tempfile
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -15,8 +14,9 @@ from azimuth.cluster.backups.commands.scratch_engine import Scratch, loaded
 from azimuth.cluster.errors import SnapshotInvalid
 from azimuth.cluster.rdb.encoding import COMMON_VERSION, VALKEY_VERSION, RdbError
 from azimuth.cluster.rdb.parser import Event, Parser
-from azimuth.cluster.system.valkey.binary import check_engine
+from azimuth.cluster.rdb.values import Edit
 from azimuth.cluster.system.valkey.modules import ModuleFile
+from azimuth.cluster.system.valkey.trial import probe_format
 
 
 @contextmanager
@@ -58,18 +58,16 @@ class TargetEngine:
         self.binary = binary
         self.modules = modules
         self._module_types = ModuleTypes(binary, modules)
-        version = check_engine(binary)
-        self._is_valkey = version.startswith("Valkey")
-        self._release = tuple(map(int, re.findall(r"\d+", version)[:2]))
+        self.format = probe_format(binary)
 
-    def make_parser(self) -> Parser:
-        return Parser(self._module_types, removes_padding=self._is_valkey and self._release >= (9, 1))
+    def make_parser(self, on_edit: Callable[[Edit], object] = lambda edit: None) -> Parser:
+        return Parser(self._module_types, form=self.format.form, on_edit=on_edit)
 
-    def needs_conversion(self, parser: Parser) -> bool:
-        """Return whether the engine cannot load the file that `parser` has read."""
-        if not self._is_valkey and self._release >= (7, 4):  # it has Redis's types, not Valkey's
+    def needs_other_types(self, parser: Parser) -> bool:
+        """Return whether the engine cannot load the types or the version of the file in `parser`."""
+        if self.format.has_redis_types:
             return parser.version >= VALKEY_VERSION
-        is_own = parser.version == VALKEY_VERSION and self._release >= (9, 0)
+        is_own = parser.version == VALKEY_VERSION <= self.format.version
         return (
             parser.has_converted or bool(parser.omissions) or not (is_own or parser.version <= COMMON_VERSION)
         )

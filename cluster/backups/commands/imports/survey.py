@@ -16,7 +16,7 @@ from azimuth.cluster.rdb.buffer import RUN_BYTES
 from azimuth.cluster.rdb.encoding import quoted
 from azimuth.cluster.rdb.large_values import VALUE_BYTES_MAX
 from azimuth.cluster.rdb.parser import Aux, LargeRecord, Library, ModuleData, Records, Refused, split_record
-from azimuth.cluster.rdb.values import Type
+from azimuth.cluster.rdb.values import Edit, Type
 from azimuth.cluster.shard.routing.slots import key_slots
 
 NAMED_KEYS_MAX: Final = 10  # for each reason
@@ -48,8 +48,16 @@ class FileSurvey:
     keys: Counter[int] = field(default_factory=Counter)  # by database
     slots: set[int] = field(default_factory=set)  # of its keys; collected only if there are several files
     module_data: list[ModuleData] = field(default_factory=list)  # such as index definitions
-    needs_conversion: bool = False
+    needs_other_types: bool = False
+    needs_edits: bool = False  # see rdb/file_conversion.py
     has_expiring_fields: bool = False
+
+    @property
+    def needs_conversion(self) -> bool:
+        return self.needs_other_types or self.needs_edits
+
+    def on_edit(self, edit: Edit) -> None:
+        self.needs_edits = True
 
 
 class Survey:
@@ -81,7 +89,8 @@ class Survey:
             )
 
     def _read_file(self, file: InputFile, is_one_of_several: bool, report: Report) -> None:
-        found, parser = FileSurvey(file), self._engine.make_parser()
+        found = FileSurvey(file)
+        parser = self._engine.make_parser(found.on_edit)
         where = f"in {file.label}" if is_one_of_several else ""
         for event in read_events(file, parser, "checking the keys", report):
             keys = complete_keys(event)
@@ -103,9 +112,9 @@ class Survey:
                     "which are not imported"
                 )
         self._check_databases(found)
-        found.needs_conversion = self._engine.needs_conversion(parser)
+        found.needs_other_types = self._engine.needs_other_types(parser)
         found.has_expiring_fields = parser.has_expiring_fields
-        if found.needs_conversion:
+        if found.needs_other_types:
             self.warnings += [f"{file.label}: not imported: {what}" for what in parser.omissions]
         self.files.append(found)
 
