@@ -29,6 +29,7 @@ class ServerState(NamedTuple):
     previous_offset: int = 0  # the offset at which it branched off
     problem: str = ""  # why the server does not receive the source's writes
     is_replica: bool = False
+    is_azimuth: bool = False  # it refuses a replica that has writes which its shard has lost
     has_reloaded_writes: bool = False  # it has restarted from an append-only file with every applied write
 
 

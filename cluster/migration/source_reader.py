@@ -26,6 +26,7 @@ from azimuth.cluster.migration.record import Position, Record
 from azimuth.cluster.migration.scope import Scope
 from azimuth.cluster.migration.status import Phase, SourceStatus
 from azimuth.cluster.migration.stream_parser import StreamParser, with_selects
+from azimuth.cluster.node.psync.replication_id import is_same_shard
 from azimuth.cluster.search.queries.definition_store import command_to_read
 from azimuth.cluster.types import Log
 
@@ -253,6 +254,8 @@ class SourceReader:
     def _check_not_emptied(self, connection: Connection, offset: int) -> None:
         is_empty = connection.copy_end is not None and not connection.copy_end.has_keys
         old, copy_id, server = self.position, connection.replication_id, connection.server
+        if server is not None and server.is_azimuth and is_same_shard(copy_id, old.replication_id):
+            copy_id = old.replication_id  # its nodes have restarted, and it has the old stream up to here
         check_source_kept_data(old, copy_id, offset, server, is_empty=is_empty)
         holds_data = old.has_keys or old.libraries or self._indexes is not None
         if server is not None and holds_data and not self._host.is_newly_named(old):

@@ -7,6 +7,8 @@
    The leader then commits a higher epoch, and its members again, so that its own lists supersede that one.
 4. After a start from older disks, other shards may know a leader of a later term, and ignore the real one.
    Once the loss is accepted, the shard continues above that term. Before that, the newer disks may return.
+5. A restart of all nodes cannot be told from a start from older disks. So a primary begins a branch before
+   its first write, unless the log already has a write of a leader that this process has known.
 """
 
 from collections.abc import Callable, Mapping
@@ -16,22 +18,27 @@ from typing import Final
 
 from azimuth.cluster.node.context import NodeContext
 from azimuth.cluster.node.part import Part
+from azimuth.cluster.node.shard_version import ShardVersion
 from azimuth.cluster.raft.messages import EntryKind
 from azimuth.cluster.shard.envelope import Envelope
 from azimuth.cluster.shard.history import TAG, HistoryRecord, Version, decode
 from azimuth.cluster.shard.replica_host import Serving
 from azimuth.cluster.shard.routing.member_directory import INDEX_BITS
-from azimuth.cluster.types import Term
+from azimuth.cluster.types import Index, Term
 
 UPLOAD_PAUSE_US: Final = 5_000_000
+BRANCHES_SINCE_VERSION: Final = 8  # an older member would serve a branch under the id of the previous one
 
 
 class HistoryLog(Part):
     """A node's copy of the history record, and the leader's changes of it. Implements `VersionStore`."""
 
-    def __init__(self, context: NodeContext) -> None:
+    def __init__(self, context: NodeContext, shard_version: ShardVersion) -> None:
         self.record = HistoryRecord()
         self._context = context
+        self._shard_version = shard_version
+        self._first_term: Term | None = None  # the first in which this process has known a leader
+        self._served_term: Term | None = None  # the last in which it has served as the primary
         self._proposed = (Term(0), HistoryRecord())  # all that this node has proposed in that term
         self._waiting: dict[str, Callable[[], None]] = {}  # by subject
         self._paused_until_us = 0
@@ -68,10 +75,29 @@ class HistoryLog(Part):
         self._paused_until_us = 0
 
     def on_serving_changed(self, serving: Serving) -> None:
-        if self._context.served_term() and self.origin_id() is None:
+        context = self._context
+        if (term := context.served_term()) in (None, self._served_term):
+            return
+        self._served_term = term
+        if self.origin_id() is None:
             self._propose(HistoryRecord())  # before the new primary runs a command
+        elif self._needs_branch():
+            start = context.replica.stream.offset
+            self._propose(self.record.next_branch(start, context.settings.incarnation))
+
+    def _needs_branch(self) -> bool:
+        """Return whether this primary's log may end before writes that the shard has committed."""
+        context, stream = self._context, self._context.replica.stream
+        if not context.settings.incarnation or self._shard_version.lowest < BRANCHES_SINCE_VERSION:
+            return False
+        if self.is_loss_accepted or self._first_term is None:
+            return True
+        index = max(stream.last_index_within(stream.offset) or 0, context.raft.first_index - 1)
+        return context.raft.term_at(Index(index)) < self._first_term
 
     def on_tick(self, now_us: int) -> None:
+        if self._first_term is None and self._context.raft.leader is not None:
+            self._first_term = self._context.raft.term
         if not self._may_propose():
             return
         raft, roster = self._context.raft, self._context.roster

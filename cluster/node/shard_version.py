@@ -29,15 +29,18 @@ class ShardVersion(Part):
         """The version that all members have, according to the entries that this node has applied."""
         return self._version_in(self._settings.committed.values)
 
+    @property
+    def lowest(self) -> int:
+        """The lowest version of the members, which may not be recorded yet."""
+        context, recorded = self._context, self._version_in(self._settings.values)
+        peers = context.raft.membership.members - {context.node_id}
+        return min([VERSION, *(context.peer_versions.get(peer, recorded) for peer in peers)])
+
     def on_tick(self, now_us: int) -> None:
         context, settings = self._context, self._settings
         if not (context.raft.is_leader and context.has_applied_entry_of_term()):
             return  # the log may hold a newer record
-        recorded, peers = (
-            self._version_in(settings.values),
-            context.raft.membership.members - {context.node_id},
-        )
-        value = str(min([VERSION, *(context.peer_versions.get(peer, recorded) for peer in peers)]))
+        value = str(self.lowest)
         if settings.values.get(self._name) != value:  # `set` would send all settings to every node at once
             settings.merge(settings.record.successors({self._name: value}, context.wall_ms()))
 

@@ -3,17 +3,35 @@
 A history begins when the shard forms, and ends only with the loss of all its disks. The first committed id
 stays, and the highest of each other value wins. So replaying an old entry changes nothing, and a snapshot may
 hold a record that is newer than its index. node/history.py writes the record.
+
+Disks that were put back from older copies keep the history id, and then log other effects at the same
+offsets. So a history is divided into *branches*, of which the record holds the newest.
 """
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgpack
 
 TAG: Final = "history"  # of its envelope
 Version = tuple[int, int]  # a sequencer's term and number (sequencer.py)
 NO_VERSION: Final[Version] = (0, 0)
+BRANCHES_MAX: Final = 256
+_BRANCH_SUBJECT: Final = "branch."  # followed by the branch's number modulo `BRANCHES_MAX`
+_RANDOM_BITS: Final = 40
+
+
+class Branch(NamedTuple):
+    """A part of the effect stream, up to the start of the next branch. It is stored as a version."""
+
+    id: int  # the branch's number, followed by random bits
+    start: int  # an offset
+
+    @property
+    def number(self) -> int:
+        """The position among the branches of the history, counted from 1."""
+        return self.id >> _RANDOM_BITS
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,6 +51,17 @@ class HistoryRecord:
 
     def version(self, subject: str) -> Version:
         return self.versions.get(subject, NO_VERSION)
+
+    @property
+    def branches(self) -> list[Branch]:
+        """The newest branches, oldest first."""
+        return sorted(Branch(*it) for name, it in self.versions.items() if name.startswith(_BRANCH_SUBJECT))
+
+    def next_branch(self, start: int, random_id: int) -> HistoryRecord:
+        """Return the change that begins a branch at the offset `start`."""
+        number = max((it.number for it in self.branches), default=0) + 1
+        version = (number << _RANDOM_BITS | random_id % (1 << _RANDOM_BITS), start)
+        return HistoryRecord(versions={f"{_BRANCH_SUBJECT}{number % BRANCHES_MAX}": version})
 
     def merged(self, later: HistoryRecord) -> HistoryRecord:
         """Return this record with the changes of a `later` one."""

@@ -230,7 +230,8 @@ class PsyncLink:
             self._announced = replication_id, int(offset)
             found = check_snapshot(self.node, int(offset), self._committed_at_request, len(self._committed))
             self._follower.report(found)
-        elif line == b"+CONTINUE":
+        elif line.startswith(b"+CONTINUE"):
+            self._follower.replication_id = line.partition(b" ")[2] or self._follower.replication_id
             self._follower.partial_syncs += 1
             self._is_streaming = True
         elif line != b"+OK":

@@ -122,7 +122,7 @@ class Sequence:
         """Reconnect a standby of the first shard, which takes whatever it is offered, like a stock server.
         If it is refused, add another one."""
         reply = self.standbys and self.world.call("0001", "PSYNC", *self.standbys[-1][0])
-        if reply == b"CONTINUE" or "takes no snapshots" in str(reply):  # the latter begins a full sync
+        if "CONTINUE" in str(reply) or "takes no snapshots" in str(reply):  # the latter begins a full sync
             self.standbys.pop()
         node = self.world.node("0001")
         position = node.psync.info_fields()["master_replid"], node.replica.commit_offset + 1

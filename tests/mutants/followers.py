@@ -64,7 +64,7 @@ MUTANTS = (
     Mutant(
         why="an offset is trusted although it is from another history",
         file=FOLLOWER,
-        old="if request.replication_id == self._replication_id:",
+        old='if request.replication_id.decode(errors="replace") in services.branch_ends():',
         new='if request.replication_id != b"?":',
         test=SIM + "test_every_offset_in_the_log_resumes_after_a_restart_and_no_other_does",
     ),

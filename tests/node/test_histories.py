@@ -13,7 +13,8 @@ from azimuth.cluster.archive.takeover import OTHER_COPY
 from azimuth.cluster.archive.writer import ShardWriter
 from azimuth.cluster.archive.writer_records import list_conflicts
 from azimuth.cluster.node.history import HistoryLog
-from azimuth.cluster.node.psync.replication_id import OTHER_HISTORY
+from azimuth.cluster.node.psync.replication_id import OTHER_HISTORY, branch_ends
+from azimuth.cluster.shard.history import BRANCHES_MAX, HistoryRecord, decode
 from azimuth.cluster.shard.log_reader import LogPositionGone, LogReader
 from azimuth.cluster.sim.archive.store import MemoryStore
 from tests.node.archiving import archive_to, write
@@ -34,11 +35,74 @@ def test_follower_continues_after_a_restart_or_upgrade_and_is_refused_by_another
     monkeypatch.undo()
     world.restart()
     world.history_id()
-    assert world.client(world.primary()).call(*psync) == b"CONTINUE"
+    assert world.client(world.primary()).call(*psync).startswith(b"CONTINUE")
     world.restart(loses_disks=True)
     world.request_first_start()
     assert write(world, "other")[2] == psync[2]
     assert f"NOMASTERLINK {OTHER_HISTORY}" in text(world.client(world.primary()).call(*psync))
+
+
+def answer_to(world, psync):
+    reply = world.client(world.primary()).call(*psync)
+    return reply.decode() if isinstance(reply, bytes) else text(reply)
+
+
+def copy_disks(world):
+    return {node: deepcopy(member.storage) for node, member in world.members.items()}
+
+
+def start_from(world, disks):
+    for node in world.members:
+        world.crash(node)
+    for node, member in world.members.items():
+        member.storage = deepcopy(disks[node])
+        world.start(node)
+
+
+@pytest.mark.parametrize("later_writes", [0, 1, 10])
+@pytest.mark.parametrize("has_restarted", [False, True])
+def test_follower_with_writes_that_older_disks_lack_is_refused(later_writes, has_restarted):
+    world = FormingWorld()
+    contained = write(world)
+    disks = copy_disks(world)
+    if has_restarted:
+        start_from(world, disks)
+    ahead = write(world, "lost")
+    start_from(world, disks)
+    for _ in range(later_writes):
+        write(world, "next")
+    assert f"NOMASTERLINK {OTHER_HISTORY}" in answer_to(world, ahead)
+    newest_id = write(world)[1]
+    assert answer_to(world, contained) == f"CONTINUE {newest_id}"
+
+
+def test_follower_continues_after_several_restarts_of_all_nodes():
+    world, positions = FormingWorld(), []
+    for _ in range(4):
+        positions.append(write(world))
+        start_from(world, copy_disks(world))
+    newest_id = write(world)[1]
+    assert len({newest_id, *(it[1] for it in positions)}) == 5
+    assert {answer_to(world, it) for it in positions} == {f"CONTINUE {newest_id}"}
+
+
+def test_failovers_keep_the_replication_id():
+    world = FormingWorld()
+    first_id = write(world)[1]
+    for _ in range(4):
+        world.run(SECOND)
+        old = world.primary()
+        world.crash(old.id)
+        assert write(world)[1] == first_id
+        world.start(old.id)
+
+
+def test_only_the_newest_branches_are_remembered():
+    record = HistoryRecord(history_id=1)
+    for start in range(BRANCHES_MAX + 2):
+        record = decode(record.merged(record.next_branch(start, random_id=-start)).encode())
+    ends = branch_ends("cluster", "0001", "first", record.branches, 1_000)
+    assert list(ends.values()) == [*range(3, BRANCHES_MAX + 2), 1_000] and "first" not in ends
 
 
 def has(store, value):

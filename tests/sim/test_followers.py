@@ -172,8 +172,8 @@ def test_every_offset_in_the_log_resumes_after_a_restart_and_no_other_does() -> 
                 data += reader.read_effects(300)
             reader.close()
             assert data == stream[offset:]
-        for offset in (-1, len(stream) + 1):
-            assert answer(stage, psync(stage, machine, offset)).startswith(b"+FULLRESYNC")
+        assert answer(stage, psync(stage, machine, -1)).startswith(b"+FULLRESYNC")
+        assert answer(stage, psync(stage, machine, len(stream) + 1)).startswith(b"-NOMASTERLINK")
         wire = stage.wire(machine)
         wire.send("PSYNC", "f" * 40, str(len(stream) + 1))
         assert answer(stage, wire).startswith(b"+FULLRESYNC")

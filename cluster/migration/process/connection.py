@@ -131,7 +131,7 @@ class SourceConnection:
         if code == "SLOTSMOVED":  # from an Azimuth cluster
             return CannotFollow(f"{self.address} is being resharded ({text}): {AFTER_RESHARDING}")
         if OTHER_HISTORY in reply:
-            return CannotFollow(f"{OTHER_HISTORY}. {DATA_KEPT}")
+            return CannotFollow(f"{OTHER_HISTORY} with older data or none. {DATA_KEPT}")
         if code == "DENIED":
             return SourceRefused(
                 f"{self.address} is in protected mode and accepts only local clients: give it a password"

@@ -10,6 +10,7 @@ from typing import NamedTuple
 from azimuth.cluster.migration.process.config import Address
 from azimuth.cluster.migration.process.connection import SourceRefused
 from azimuth.cluster.migration.process.server_info import ServerInfo
+from azimuth.cluster.node.psync.replication_id import is_same_shard
 
 
 class Lineage(NamedTuple):
@@ -21,13 +22,14 @@ class Lineage(NamedTuple):
 
     def is_stream_of(self, server: ServerInfo) -> bool:
         """Return whether `server` has this very stream, up to `offset` at least. A node of Azimuth catches up
-        before it answers PSYNC."""
-        has_offset = server.offset >= self.offset or server.is_azimuth
-        return server.replication_id == self.replication_id and has_offset
+        and checks that itself, before it answers PSYNC."""
+        if server.is_azimuth:
+            return is_same_shard(server.replication_id, self.replication_id)
+        return server.replication_id == self.replication_id and server.offset >= self.offset
 
     def is_kept_by(self, server: ServerInfo) -> bool:
         """Return whether `server` certainly has every applied write."""
-        if server.replication_id == self.replication_id:
+        if server.is_azimuth or server.replication_id == self.replication_id:
             return self.is_stream_of(server)
         return server.continues(self.replication_id, self.written_offset)
 

@@ -95,6 +95,7 @@ class ServerInfo:
             previous_offset=self.number("second_repl_offset") - 1,
             problem=self._replication_problem(),
             is_replica=self.field("role") == "slave" and not self.is_azimuth,
+            is_azimuth=self.is_azimuth,
         )
 
     def _replication_problem(self) -> str:

@@ -10,7 +10,7 @@
 3. Whatever cannot continue ends the connection. The follower then reconnects, and resumes or copies again.
 4. No data is read for a follower while its socket is full.
 5. A follower never gets past a write that its server may be unable to apply (unsupported.py).
-6. A follower with data of another history of this shard is refused, because a full sync would erase them.
+6. A follower with writes that this shard has lost is refused, because a full sync would erase them.
 """
 
 from collections.abc import Callable
@@ -105,6 +105,7 @@ class Services(NamedTuple):
     probes: Probes
     statistics: Statistics
     replication_id: Callable[[], bytes]
+    branch_ends: Callable[[], dict[str, int]]
     databases: int
     barriers: dict[tuple[bytes, Server | None], Barrier]  # by replication id and class of followers
 
@@ -276,19 +277,20 @@ class PsyncClient:
             )
 
     def _check_history(self) -> None:
-        """Raise NoMasterLink if the follower has data of another history of this shard. After most other
+        """Raise NoMasterLink if the follower has writes that this shard has lost. After most other
         errors, a stock server would fall back to SYNC."""
         own, requested = self._replication_id.decode(), self._request.replication_id.decode(errors="replace")
-        if self._request.offset > 0 and requested != own and is_same_shard(requested, own):
+        end = self._services.branch_ends().get(requested)
+        if self._request.offset > (end or 0) and (end is not None or is_same_shard(requested, own)):
             raise NoMasterLink(
-                f"{OTHER_HISTORY}, so this replica may have the only copy. To replace its data, run "
-                "REPLICAOF NO ONE on it and attach it again"
+                f"{OTHER_HISTORY} with older data or none, so this replica may have the only copy. To "
+                "replace its data, run REPLICAOF NO ONE on it and attach it again"
             )
 
     def _maybe_continue(self) -> bool:
         """Begin a partial sync if the log continues the follower's position. Returns whether it does."""
         services, request = self._services, self._request
-        if request.replication_id == self._replication_id:
+        if request.replication_id.decode(errors="replace") in services.branch_ends():
             with suppress(LogPositionGone):
                 self._reader = self._context.committed_log.read_from(request.offset)
         barrier = services.barriers.get((self._replication_id, self._options.older_server))
@@ -302,7 +304,8 @@ class PsyncClient:
             return False
         services.statistics.partial_syncs += 1
         self._log_start("partial", request.offset)
-        self._write(b"+CONTINUE%b\r\n" % (b" " + self._replication_id if self._options.has_psync2 else b""))
+        needs_id = self._options.has_psync2 or request.replication_id != self._replication_id
+        self._write(b"+CONTINUE%b\r\n" % (b" " + self._replication_id if needs_id else b""))
         self._enter(State.STREAMING)
         return True
 

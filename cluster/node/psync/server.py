@@ -27,7 +27,7 @@ from azimuth.cluster.node.psync.client import (
 )
 from azimuth.cluster.node.psync.options import Options
 from azimuth.cluster.node.psync.probes import Probes
-from azimuth.cluster.node.psync.replication_id import replication_id
+from azimuth.cluster.node.psync.replication_id import branch_ends, replication_id
 from azimuth.cluster.node.settings import ClusterSettings
 from azimuth.cluster.types import NodeId, Offset
 
@@ -64,21 +64,33 @@ class PsyncServer:
             self.probes,
             self._statistics,
             self._replication_id,
+            self._branch_ends,
             context.databases,
             barriers={},
         )
         self._options: dict[Session, Options] = {}
         self._clients: dict[Session, PsyncClient] = {}
+        self._known_id: tuple[object, bytes] = (None, b"")  # with the state that it comes from
         self._is_polling = False
         self._offset = Offset(0)  # the committed offset, and when it last advanced
         self._offset_us = 0
 
     def _replication_id(self) -> bytes:
         """Return the shard's replication id, or b"" while a new log is still waiting for its history id."""
-        context, origin_id, values = self._context, self._history.origin_id(), self._settings.values
+        state = self._history.record, self._settings.record, self._history.origin_id()
+        if state != self._known_id[0]:  # every step of every follower asks
+            self._known_id = state, next(reversed(self._branch_ends()), "").encode()
+        return self._known_id[1]
+
+    def _branch_ends(self) -> dict[str, int]:
+        """Return the last committed offset of each replication id that the shard has had, oldest first."""
+        context, origin_id = self._context, self._history.origin_id()
         if origin_id is None:
-            return b""
-        return replication_id(context.topology.cluster_id, context.spec.shard, values, origin_id).encode()
+            return {}
+        cluster_id, shard = context.topology.cluster_id, context.spec.shard
+        first_id = replication_id(cluster_id, shard, self._settings.values, origin_id)
+        end = context.replica.stream.offset
+        return branch_ends(cluster_id, shard, first_id, self._history.record.branches, end)
 
     # -- commands --------------------------------------------------------------------------------------------
 
