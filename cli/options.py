@@ -93,6 +93,14 @@ module_option = click.option(
     help="Load an engine module, such as JSON, search or Bloom filters. Repeatable. Its arguments follow the "
     "path: --module 'redisearch.so TIMEOUT 2000'.",
 )
+BACKUP_PARTS = ("users", "network-rules", "parameters", "encryption", "tls", "plain")
+without_option = click.option(
+    "--without",
+    type=click.Choice(BACKUP_PARTS),
+    metavar="PART",
+    multiple=True,
+    help=f"Do not keep this from the backup: {', '.join(BACKUP_PARTS)}. Repeatable.",
+)
 json_option = click.option("--json", "as_json", is_flag=True, help="Print one JSON object on stdout instead.")
 
 

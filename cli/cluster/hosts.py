@@ -12,10 +12,18 @@ from typing import Any
 import click
 
 from azimuth.cli.cluster.host_steps import START, START_RESTORED, copy_steps, print_last_steps, with_store
-from azimuth.cli.options import GivenPath, config_flags, dir_option, json_option, region_options
+from azimuth.cli.options import (
+    GivenPath,
+    config_flags,
+    dir_option,
+    json_option,
+    region_options,
+    without_option,
+)
 from azimuth.cli.output import print_json, progress
 from azimuth.cluster.az.regions import Region, Regions
 from azimuth.cluster.az.topology import PORT_MAX
+from azimuth.cluster.backups.profile import ClusterProfile
 from azimuth.cluster.control.admin_client import AdminClient
 from azimuth.cluster.control.local.cluster_directory import HOSTS_NAME
 from azimuth.cluster.control.local.launcher import Launcher
@@ -35,6 +43,7 @@ from azimuth.cluster.operations.node_status import SERVING_ROLES
 from azimuth.cluster.operations.placement import hosts_by_zone
 from azimuth.cluster.operations.topology_refresh import sync_topology
 from azimuth.cluster.runtime.readiness import why_not_ready
+from azimuth.cluster.runtime.settings.schema import with_changes
 from azimuth.cluster.system.config import RETENTION_DAYS_MAX, ClusterConfig, flag_values, load, render
 from azimuth.cluster.system.security.master_keys import is_command
 from azimuth.cluster.system.security.tls import caller
@@ -91,7 +100,10 @@ def address_options[Command: Callable[..., Any]](*names: str) -> Callable[[Comma
 @click.option(
     "--out", type=GivenPath(), help="Write all files to this directory, with one folder to copy to each host."
 )
-@click.option("--restore", metavar="SNAPSHOT", help="Start with the data of this snapshot.")
+@click.option(
+    "--restore", metavar="SNAPSHOT", help="Start with the data, users and settings of this snapshot."
+)
+@without_option
 @click.option(
     "--store",
     envvar="AZIMUTH_STORE",
@@ -115,6 +127,7 @@ def plan(
     no_tls: bool,
     out: Path | None,
     restore: str | None,
+    without: tuple[str, ...],
     store: str | None,
     regions: tuple[Region, ...],
     preferred_region: str | None,
@@ -139,7 +152,17 @@ def plan(
         scp -r demo/hosts/10.0.1.5 root@10.0.1.5:/etc/azimuth       likewise to the others
         azimuth node plan az-a=10.0.1.5,announce_host=a.example.com az-b=...
     """
-    hosts = hosts_by_zone(places)
+    hosts, profile = hosts_by_zone(places), None
+    if restore is not None:
+        if out is None or store is None:
+            raise click.UsageError("--restore needs --out and --store")
+        profile = read_profile(out, restore, store, encrypt).without(without)
+        encrypt = encrypt or profile.key_provider
+        if profile.plain and shards in (None, 1):
+            name = flags["sentinel_master_name"] or profile.sentinel_master_name or None
+            flags |= {"plain": True, "sentinel_master_name": name}
+    elif without:
+        raise click.UsageError("--without needs --restore")
     config = plan_hosts(
         hosts,
         shards,
@@ -160,12 +183,10 @@ def plan(
         config = replace(config, snapshots=replace(config.snapshots, store=store))
     if len({node.host for node in config.topology.nodes}) == 1:
         click.echo("azimuth: all zones are on one host, so the cluster does not survive its loss", err=True)
-    if restore is None:
+    if restore is None or out is None or store is None or profile is None:
         packed, data, then = [] if out is None else write_out(config, out), list[Path](), START
-    elif out is None or store is None:
-        raise click.UsageError("--restore needs --out and --store")
     else:
-        (packed, data), then = write_restored(config, out, restore, store), START_RESTORED
+        (packed, data), then = write_restored(config, out, restore, store, profile), START_RESTORED
     if out is not None:
         config = Launcher(out).config
     then = with_store(then, config)
@@ -188,13 +209,30 @@ def plan(
     click.echo(f"then, once: azimuth init --dir {quote(str(out))}")
 
 
-def write_restored(config: ClusterConfig, out: Path, name: str, store: str) -> tuple[list[Path], list[Path]]:
+def read_profile(out: Path, name: str, store: str, encrypt: str | None) -> ClusterProfile:
+    from azimuth.cli.snapshot.master_key import key_providers, suggesting_key_option
+    from azimuth.cli.snapshot.profile import warn_if_missing
+    from azimuth.cli.snapshot.stores import open_store
+    from azimuth.cluster.backups.commands.catalog import load_set
+    from azimuth.cluster.backups.commands.snapshot_profile import open_profile
+
+    with suggesting_key_option("--encrypt"):
+        profile = open_profile(load_set(open_store(store, out), name), *key_providers(encrypt))
+    warn_if_missing(f"snapshot {name}", profile)
+    return profile
+
+
+def write_restored(
+    config: ClusterConfig, out: Path, name: str, store: str, profile: ClusterProfile
+) -> tuple[list[Path], list[Path]]:
     from azimuth.cli.snapshot.stores import bar, open_store
     from azimuth.cluster.backups.commands.restore.run import seed_set
 
-    source = open_store(store, out)
+    source, config = open_store(store, out), with_changes(config, profile.settings)
     with bar() as report:
-        return write_out_seeded(config, out, lambda launcher: seed_set(source, name, launcher, report))
+        return write_out_seeded(
+            config, out, lambda launcher: seed_set(source, name, launcher, report, profile)
+        )
 
 
 @click.command()

@@ -1,6 +1,6 @@
 """`azimuth snapshot restore`, and the options and output that it shares with `import`."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -17,14 +17,15 @@ from azimuth.cli.options import (
     module_option,
     split_timeout,
     split_zones,
+    without_option,
 )
 from azimuth.cli.output import print_json
 from azimuth.cli.password_file import read_first_password
 from azimuth.cli.snapshot.master_key import (
     key_providers,
     suggesting_key_option,
-    warn_if_target_is_unencrypted,
 )
+from azimuth.cli.snapshot.profile import describe_kept, kept_parts, warn_if_missing
 from azimuth.cli.snapshot.stores import bar, size_text, store_with, vars_of, warn_if_incomplete
 from azimuth.cli.snapshot.to_time import check_source, prepare, time_options
 from azimuth.cluster.control.local.launcher import Launcher
@@ -98,6 +99,7 @@ def running_cluster_options[Command: Callable[..., Any]](command: Command) -> Co
     is_flag=True,
     help="Restore data that are marked as incomplete, such as half a copy.",
 )
+@without_option
 @running_cluster_options
 @new_cluster_options
 @dry_run_option
@@ -110,6 +112,7 @@ def restore(
     directory: Path,
     store: str | None,
     allow_incomplete: bool,
+    without: tuple[str, ...],
     user: str | None,
     password_file: Any,
     no_pause: bool,
@@ -119,12 +122,15 @@ def restore(
 ) -> None:
     """Make a new cluster from a snapshot or as of a time, with any number of shards.
 
+    The cluster gets the users, network rules, parameters, encryption, TLS and plain mode of the backup's
+    cluster, except for those that --without names. Its certificates are new.
+
     The new shards are compared with the snapshot before they start. If anything fails, the new cluster is
     deleted. Without --shards it has as many shards as the old one. If the snapshot needs modules, give
     --module; without it they are taken from the cluster in AZIMUTH_DIR or .azimuth.
 
     If there is an empty cluster in --dir, that one is filled; its clients wait while its shards load their
-    data. It may run on several hosts. Users are not in a snapshot.
+    data. It may run on several hosts. It keeps its own users and settings, and gains the others.
 
     \b
     Examples:
@@ -135,9 +141,10 @@ def restore(
     import os
 
     from azimuth.cluster.backups.commands.catalog import check_complete, check_present, load_set
-    from azimuth.cluster.backups.commands.data_files import open_key
     from azimuth.cluster.backups.commands.needed_modules import check_target_has, modules_in, needed_by
+    from azimuth.cluster.backups.commands.restore.protection import check_protects, options_with
     from azimuth.cluster.backups.commands.restore.run import restore_set
+    from azimuth.cluster.backups.commands.snapshot_profile import open_profile
 
     check_source(name, to_time, cluster, shift_expiry)
     current = Path(expanded(os.environ.get("AZIMUTH_DIR") or DEFAULT_DIRECTORY))
@@ -155,6 +162,7 @@ def restore(
             Launcher(current),
             launcher,
             wanted,
+            without,
             allow_incomplete=allow_incomplete,
         )
         with bar() as report:
@@ -165,20 +173,29 @@ def restore(
         if dry_run:
             print_dry_run(what, job.replayer.size, launcher, wanted, as_json, **fields)
         else:
-            print_restored(f"restored {what}", launcher, done, as_json, **fields)
+            print_restored(
+                f"restored {what}",
+                launcher,
+                done,
+                as_json,
+                describe_kept(job.profile, launcher, is_new=bool(wanted)),
+                **fields,
+            )
         return
     found = load_set(source, name)
     if not allow_incomplete:
         check_complete(found)
     warn_if_incomplete(f"snapshot {name}", found.incomplete)
     providers = key_providers(wanted.encrypt if wanted else None, current, directory)
-    if found.key is not None:
-        with suggesting_key_option("--encrypt", needs_new_directory=wanted is None):
-            open_key(name, found.key, *providers)
-        warn_if_target_is_unencrypted(f"snapshot {name}", launcher, wanted)
-    fields = {"incomplete_data": found.incomplete or None}
-    if wanted is not None and wanted.shards is None:
-        wanted = replace(wanted, shards=1 if wanted.plain else len(found.pieces))
+    with suggesting_key_option("--encrypt", needs_new_directory=wanted is None):
+        profile = open_profile(found, *providers).without(without)
+    warn_if_missing(f"snapshot {name}", profile)
+    if wanted is None:
+        check_protects(launcher.config, profile)
+    else:
+        wanted = options_with(wanted, profile, len(found.pieces))
+    profile = replace(profile, plain=profile.plain and bool(wanted and wanted.plain))
+    fields = {"incomplete_data": found.incomplete or None, "kept": kept_parts(profile)}
     needed = needed_by(piece.snapshot for piece in found.pieces)
     if wanted is not None and needed and not wanted.modules:
         wanted = replace(wanted, modules=modules_in(current))
@@ -199,8 +216,16 @@ def restore(
             may_pause=not no_pause,
             allow_incomplete=allow_incomplete,
             key_providers=providers,
+            profile=profile,
         )
-    print_restored(f"restored {name}", launcher, done, as_json, **fields)
+    print_restored(
+        f"restored {name}",
+        launcher,
+        done,
+        as_json,
+        describe_kept(profile, launcher, is_new=bool(wanted)),
+        **fields,
+    )
 
 
 def wanted_cluster(launcher: Launcher, options: dict[str, Any]) -> UpOptions | None:
@@ -246,7 +271,9 @@ def print_dry_run(
     )
 
 
-def print_restored(what: str, launcher: Launcher, done: Any, as_json: bool, **fields: object) -> None:
+def print_restored(
+    what: str, launcher: Launcher, done: Any, as_json: bool, notes: Sequence[str] = (), **fields: object
+) -> None:
     backups = effective_config(launcher).snapshots
     store = backups.store_in(launcher.directory) if backups.archive_days or backups.retention_days else None
     if as_json:
@@ -262,5 +289,7 @@ def print_restored(what: str, launcher: Launcher, done: Any, as_json: bool, **fi
         f"{counted(len(launcher.topology.shards), 'shard')} in {launcher.directory}; "
         f"clients connect to {', '.join(done.endpoints)}"
     )
+    for note in notes:
+        click.echo(note)
     if store is not None:
         click.echo(f"its backups go to {store}")

@@ -11,8 +11,8 @@ import click
 from azimuth.cli.snapshot.master_key import (
     key_providers,
     suggesting_key_option,
-    warn_if_target_is_unencrypted,
 )
+from azimuth.cli.snapshot.profile import kept_parts, warn_if_missing
 from azimuth.cli.snapshot.stores import bar, size_text, warn_if_incomplete
 from azimuth.cluster.archive.commands.times import EXAMPLE, parse_time, time_text
 from azimuth.cluster.backups.commands.catalog import no_report
@@ -173,19 +173,21 @@ def prepare(
     current: Launcher,
     target: Launcher,
     options: UpOptions | None,
+    without: Sequence[str] = (),
     *,
     allow_incomplete: bool,
 ) -> Prepared:
-    """Plan a restore into `target`. A new cluster defaults to the shards and the mode of the archived one.
+    """Plan a restore into `target`. A new cluster gets the shards and the profile of the archived one,
+    `without` some of its parts.
 
     `current` is the cluster that other commands would use, which need not exist. It supplies the default
     archive, the modules and the key provider.
     """
     from azimuth.cluster.archive.commands.choose import check_complete
-    from azimuth.cluster.archive.commands.keys import read_key
+    from azimuth.cluster.backups.commands.restore.protection import check_protects
 
     def open_replayer(choice: Choice) -> Replayer:
-        return _prepare_choice(choice, current, target, options).restore.replayer
+        return _prepare_choice(choice, current, target, options, without).restore.replayer
 
     target_id = target.config.topology.cluster_id if options is None else ""
     choice = choose_time(
@@ -200,30 +202,33 @@ def prepare(
     if not allow_incomplete:
         check_complete(choice)
     warn_if_incomplete(choice.label, choice.plan.incomplete)
-    prepared = _prepare_choice(choice, current, target, options)
-    if read_key(choice.catalog.store, choice.cluster.cluster_id):
-        warn_if_target_is_unencrypted("the archive", target, options)
+    prepared = _prepare_choice(choice, current, target, options, without)
+    warn_if_missing(choice.label, prepared.restore.profile)
+    if options is None:
+        check_protects(target.config, prepared.restore.profile)
     return prepared
 
 
 def _prepare_choice(
-    choice: Choice, current: Launcher, target: Launcher, options: UpOptions | None
+    choice: Choice, current: Launcher, target: Launcher, options: UpOptions | None, without: Sequence[str]
 ) -> Prepared:
-    from azimuth.cluster.archive.commands.restore import TimeRestore
+    from azimuth.cluster.archive.commands.restore import TimeRestore, open_profile_at
     from azimuth.cluster.backups.commands.needed_modules import modules_in
+    from azimuth.cluster.backups.commands.restore.protection import options_with
 
-    plan, info = choice.plan, choice.cluster
+    plan = choice.plan
     providers = key_providers(options.encrypt if options else None, current.directory, target.directory)
+    with suggesting_key_option("--encrypt", needs_new_directory=options is None):
+        profile = open_profile_at(choice, providers).without(without)
     if options is not None:
         options = replace(
-            options,
-            shards=options.shards or (1 if options.plain else len({it.shard for it in plan.replays})),
-            plain=options.plain or (info.plain and options.shards in (None, 1)) or None,
+            options_with(options, profile, len({it.shard for it in plan.replays})),
             modules=options.modules or (modules_in(current.directory) if plan.modules else ()),
         )
-    with suggesting_key_option("--encrypt", needs_new_directory=options is None):
-        restore = TimeRestore(choice, target, options, providers)
-    return Prepared(restore, options, *describe_choice(choice))
+    profile = replace(profile, plain=profile.plain and bool(options and options.plain))
+    what, fields = describe_choice(choice)
+    restore = TimeRestore(choice, target, options, providers, profile)
+    return Prepared(restore, options, what, {**fields, "kept": kept_parts(profile)})
 
 
 # -- the choice among histories ------------------------------------------------------------------------------

@@ -271,6 +271,17 @@ def _apply_acl(access: Access, name: str) -> Access:
     return applied
 
 
+def _replace_all(access: Access, record: str) -> Access:
+    """Return the users and ACLs that `record` encodes in hex. It must have the version that it replaces."""
+    try:
+        wanted = decode(bytes.fromhex(record))
+    except ValueError as error:
+        raise ConfigError(str(error)) from None
+    if wanted.version != access.version:
+        raise ConfigError("another command has changed the users meanwhile: nothing was changed, try again")
+    return wanted
+
+
 _ACTIONS: Final[dict[str, Callable[..., Access]]] = {
     "user create": _create_user,
     "user update": _update_user,
@@ -279,4 +290,5 @@ _ACTIONS: Final[dict[str, Callable[..., Access]]] = {
     "acl update": _update_acl,
     "acl delete": _delete_acl,
     "acl apply": _apply_acl,
+    "access replace": _replace_all,
 }

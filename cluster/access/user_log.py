@@ -8,7 +8,7 @@ from azimuth.cluster.node.clients.manager import Clients
 from azimuth.cluster.node.context import NodeContext
 from azimuth.cluster.node.settings import ClusterSettings
 from azimuth.cluster.raft.messages import EntryKind
-from azimuth.cluster.types import NodeId, Term
+from azimuth.cluster.types import NodeId, Subscribers, Term
 
 
 class UserLog:
@@ -26,6 +26,7 @@ class UserLog:
         self._settings = settings
         self._authority = authority
         self._tickets = tickets
+        self.on_changed = Subscribers[[]]()
         self._proposed = (Term(0), 0)  # the term and the version of the last record that this node proposed
 
     # -- changes ---------------------------------------------------------------------------------------------
@@ -94,6 +95,7 @@ class UserLog:
             self.sync_engine()
             self._authority.on_progress()
             self._tickets.on_users_changed()
+            self.on_changed.notify()
 
     def admit_if_caught_up(self) -> None:
         """Begin to admit clients once this node has applied its leader's committed log

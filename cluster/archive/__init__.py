@@ -23,5 +23,5 @@ Rules:
    once therefore write overlapping segments with the same content.
 2. A time can be restored only from a base snapshot and an unbroken chain of segments. Anything else raises
    `NotRestorable` or `ArchiveDamaged`.
-3. The archive holds effects and slot ownership. It holds no users, settings or members.
+3. The archive holds effects, slot ownership, and the users and settings (profiles.py). It holds no members.
 """

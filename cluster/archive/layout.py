@@ -2,6 +2,7 @@
 
     archive.CLUSTER_ID/cluster                                    `ClusterInfo`
     archive.CLUSTER_ID/key                                        the wrapped key, if the archive is encrypted
+    archive.CLUSTER_ID/profiles/SHARD/GENERATION-TIME             users and settings (profiles.py)
     archive.CLUSTER_ID/writers/owner/NUMBER                       the owner record (writer_records.py)
     archive.CLUSTER_ID/writers/conflicts/COPY_ID                  a conflict record (writer_records.py)
     archive.CLUSTER_ID/writers/SHARD/NUMBER                       a writer record (writer_records.py)

@@ -39,6 +39,7 @@ from azimuth.cluster.archive.objects import (
     read_fields,
 )
 from azimuth.cluster.archive.pages import generation_folders, list_end, read_tail
+from azimuth.cluster.archive.profiles import ProfileWriter
 from azimuth.cluster.archive.pruning import KeptTimes, prune_generation
 from azimuth.cluster.archive.timeline import Timeline
 from azimuth.cluster.archive.writer_records import (
@@ -144,6 +145,7 @@ class ShardWriter:
         self._cluster = cluster
         self._shard = shard
         self._metadata = Metadata(store, cluster, key)
+        self._profiles = ProfileWriter(store, cluster.cluster_id, shard)
         self._records = WriterRecords(store, cluster.cluster_id, shard)
         self._owners = WriterRecords(store, cluster.cluster_id, OWNER)
         self._copy_id = self._confirmed_copy_id = 0
@@ -394,6 +396,10 @@ class ShardWriter:
 
     # -- the log --
 
+    def update_profile(self, profile: bytes, changed_ms: int) -> None:
+        """Note the cluster's encoded `profile`, which is stored before the next segment."""
+        self._profiles.update(profile, changed_ms)
+
     def append(
         self,
         entries: Sequence[Entry],
@@ -481,6 +487,7 @@ class ShardWriter:
         )
         body = b"".join(self._effects)
         self._confirm_records()
+        self._profiles.maybe_store(self._folder, self._archived.time_ms, self._metadata.repairs, self._keys)
         data = encode_object(segment.name, header.encode(), body, self._keys)
         is_created = self._store.create(segment.name, data)
         self._check_owner()

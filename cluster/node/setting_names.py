@@ -8,6 +8,7 @@ from typing import Final
 ALLOWED_COMMANDS: Final = "commands.allow"  # full names in lower case, separated by spaces
 AUTO_HANDOVER: Final = "auto_handover"  # "false" keeps a slow primary
 DAILY_LINEAGE: Final = "daily_lineage"  # see backups/commands/automatic.py
+NETWORK_ALLOW: Final = "network.allow"  # networks, separated by spaces
 PARAMETER_PREFIX: Final = "parameters."  # of the settings that are engine parameters
 PREFERRED_REGION: Final = "preferred_region"  # "" means that no region is preferred
 SHARD_VERSION_PREFIX: Final = "features."  # see shard_version.py; operators do not see these settings

@@ -11,7 +11,8 @@ from contextlib import closing
 from pathlib import Path
 from typing import Any
 
-from azimuth.cluster.access.acl import OPEN_ACCESS
+from azimuth.cluster.access.access_string import parse_access
+from azimuth.cluster.access.acl import OPEN_ACCESS, Access, User
 from azimuth.cluster.access.operations import change_access, read_access
 from azimuth.cluster.access.process import iam_keys
 from azimuth.cluster.access.process.iam import IamKey
@@ -55,6 +56,20 @@ def apply_acl(registry: Registry, launcher: Launcher, acl: str, gone: Iterable[s
     changes += [("user delete", {"name": name}) for name in sorted(set(gone) & known.users.keys())]
     for number, (action, fields) in enumerate(changes, 1):
         change_access(launcher, action, fields, awaits_staleness=number == len(changes))
+
+
+def with_acl(registry: Registry, access: Access, acl: str) -> Access:
+    """Return `access` with the service's ACL named `acl` and its users, and with that ACL in force."""
+    listed = registry.records.resource("acl", acl)
+    if listed is None:
+        raise ConfigError(f"there is no ACL {acl}")
+    records = {name: registry.records.resource("user", name) for name in sorted(listed["users"])}
+    users = {
+        name: User(name, parse_access(it["access"])[0], tuple(it["passwords"]))
+        for name, it in records.items()
+        if it is not None
+    }
+    return Access(access.version, {**access.users, **users}, {**access.acls, acl: tuple(users)}, acl)
 
 
 def let_tokens_in(registry: Registry, launcher: Launcher) -> None:

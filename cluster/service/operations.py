@@ -13,6 +13,7 @@ from datetime import UTC, datetime
 from functools import partial
 from typing import Any, Final, NamedTuple
 
+from azimuth.cluster.access.operations import read_access
 from azimuth.cluster.az.topology import SlotRange
 from azimuth.cluster.backups.commands.automatic import may_end_earlier_history
 from azimuth.cluster.backups.commands.catalog import SnapshotSet, copy_set, delete_set, list_sets, load_set
@@ -20,9 +21,11 @@ from azimuth.cluster.backups.commands.create import create_set
 from azimuth.cluster.backups.commands.known_stores import open_for_reading, open_for_writing
 from azimuth.cluster.backups.commands.locations import open_repository
 from azimuth.cluster.backups.commands.needed_modules import modules_in
+from azimuth.cluster.backups.commands.restore.protection import options_with
 from azimuth.cluster.backups.commands.restore.run import restore_set
 from azimuth.cluster.backups.commands.store import SnapshotRepository
 from azimuth.cluster.backups.commands.verify import verify_set
+from azimuth.cluster.backups.profile import ClusterProfile
 from azimuth.cluster.control import settings
 from azimuth.cluster.control.local.ending import delete_cluster, stop_cluster
 from azimuth.cluster.control.local.launcher import Launcher
@@ -31,7 +34,7 @@ from azimuth.cluster.control.local.leftovers import backups_and_keys_in
 from azimuth.cluster.control.local.new_cluster import remove_unless_written
 from azimuth.cluster.control.local.up import UpOptions, up
 from azimuth.cluster.control.operations.upgrade import upgrade
-from azimuth.cluster.errors import AzimuthError, ConfigError
+from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.front.commands.parameters import NO_DEFRAG, checked
 from azimuth.cluster.node.setting_names import DAILY_LINEAGE
 from azimuth.cluster.operations.drain import drain, undrain
@@ -39,7 +42,7 @@ from azimuth.cluster.operations.failover import fail_over
 from azimuth.cluster.operations.scaling import scale_replicas, scale_shards
 from azimuth.cluster.operations.settings import Settings, effective_values
 from azimuth.cluster.service import source_settings
-from azimuth.cluster.service.access import apply_acl
+from azimuth.cluster.service.access import apply_acl, let_tokens_in, with_acl
 from azimuth.cluster.service.registry import Registry
 from azimuth.cluster.slot_moves.operations.move_slots import (
     MoveProgress,
@@ -134,37 +137,31 @@ def create(task: Task) -> None:
     """Create a cluster as a background job.
 
     The task argument `options` holds the options of `azimuth up`. The other arguments are optional:
-    `snapshot` (a snapshot to restore), `source` (the id of a cluster whose recorded users and settings are
-    copied), `days` (the snapshot retention), `parameters` (engine parameters) and `acl` (the ACL to apply).
+    `snapshot` (a snapshot to restore), `without` (the parts of its profile that are not kept), `days` (the
+    snapshot retention), `parameters` (engine parameters) and `acl` (the ACL to apply).
     """
     launcher, registry = task.launcher(), task.registry
     options = options_of(task.arguments["options"])
-    source = source_settings.recorded(registry, task.arguments.get("source", ""))
     if launcher.exists() and launcher.half_restored and (kept := remove_unless_written(launcher)):
         raise ConfigError(f"the service ended during the restore. {kept}")
     if launcher.exists():
         up(launcher, options, task.on_progress)
     else:
-        registry.prepare(launcher.directory, tls=bool(options.tls))
         store, snapshot = open_repository(str(registry.snapshots)), task.arguments.get("snapshot")
         if not (store.folders("") or store.list("")):  # the new cluster must not adopt an empty mount point
             for other in registry.launchers():
                 open_for_reading(other, store.location)
         if snapshot:
-            options = like_snapshot(options, load_set(store, snapshot))
+            profile = _profile_of(task, found := load_set(store, snapshot))
+            options = options_with(options, profile, len(found.pieces))
+        registry.prepare(launcher.directory, tls=bool(options.tls))
         options = replace(options, port=options.port or registry.free_port(options))
         if snapshot:
-            restore_set(store, snapshot, launcher, options, task.report)
+            restore_set(store, snapshot, launcher, options, task.report, profile=profile)
         else:
             up(launcher, options, task.on_progress)
-    if task.arguments.get("source"):
-        try:
-            source_settings.copy_to(registry, launcher, source)
-        except AzimuthError as error:
-            stop(task)
-            raise AzimuthError(
-                f"the cluster was stopped, because it lacks the source's protection: {error}"
-            ) from None
+    if task.arguments.get("snapshot") and any(it.by_token for it in read_access(launcher).users.values()):
+        let_tokens_in(registry, launcher)
     if task.arguments.get("days"):
         set_retention(task)
     if task.arguments.get("parameters"):
@@ -173,14 +170,12 @@ def create(task: Task) -> None:
         set_access(task)
 
 
-def like_snapshot(options: UpOptions, snapshot: SnapshotSet) -> UpOptions:
-    """Fill in the `options` for a cluster that is restored from `snapshot`, and return them.
-
-    The shard count and the encryption setting default to those of the snapshot, so that encrypted data stay
-    encrypted.
-    """
-    encrypt = options.encrypt or (snapshot.key.provider if snapshot.key else None)
-    return replace(options, shards=options.shards or len(snapshot.pieces), encrypt=encrypt)
+def _profile_of(task: Task, snapshot: SnapshotSet) -> ClusterProfile:
+    """Return the profile for the cluster that `task` restores from `snapshot`. It has the task's ACL, so that
+    no other user can log in before that is applied."""
+    profile = source_settings.profile_to_restore(task.registry, snapshot)
+    profile, acl = profile.without(task.arguments.get("without", ())), task.arguments.get("acl")
+    return replace(profile, access=with_acl(task.registry, profile.access, acl)) if acl else profile
 
 
 def start(task: Task) -> None:

@@ -1,30 +1,30 @@
-"""The settings of a snapshot's source cluster, which a restore in the console gives to the new cluster.
+"""The newest known settings of a snapshot's source cluster, which the service gives to a restored cluster.
 
-A snapshot holds only data. So the service records a cluster's users, TLS, plain mode, parameters and network
-rules when it takes a snapshot, before it stops or deletes the cluster, and before a restore. The newest
-record is used, so that a revoked password stays revoked. It is kept while the cluster has a snapshot.
+The service records a cluster's users, TLS, plain mode, parameters and network rules when it takes a snapshot,
+before it stops or deletes the cluster, and before a restore. That record replaces the snapshot's own profile
+if it is newer, so that a revoked password stays revoked. It is kept while the cluster has a snapshot.
 """
 
 from collections.abc import Mapping
 from contextlib import suppress
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 from typing import Final
 
 from azimuth.cluster.access.acl import OPEN_ACCESS, Access, decode
-from azimuth.cluster.access.operations import change_access, read_access
+from azimuth.cluster.access.operations import read_access
 from azimuth.cluster.backups.commands.catalog import SnapshotSet, list_sets
 from azimuth.cluster.backups.commands.locations import open_repository
-from azimuth.cluster.control.local.launcher import Launcher
-from azimuth.cluster.control.settings import change_settings, effective_config
+from azimuth.cluster.backups.commands.snapshot_profile import open_profile
+from azimuth.cluster.backups.profile import PARAMETERS, ClusterProfile
+from azimuth.cluster.control.settings import effective_config
 from azimuth.cluster.errors import AzimuthError
-from azimuth.cluster.node.setting_names import ALLOWED_COMMANDS
-from azimuth.cluster.runtime.settings.schema import NETWORK_ALLOW, PARAMETER, values_of
-from azimuth.cluster.service.access import let_tokens_in
+from azimuth.cluster.node.setting_names import STORE_PREFIX
+from azimuth.cluster.runtime.settings.schema import NETWORK_ALLOW, values_of
 from azimuth.cluster.service.records import now_ms
 from azimuth.cluster.service.registry import Cluster, Registry
 
 KIND: Final = "source-settings"  # of the records, whose names are cluster ids
-_COPIED: Final = (PARAMETER, NETWORK_ALLOW, ALLOWED_COMMANDS)
+_COPIED: Final = (*PARAMETERS, NETWORK_ALLOW)
 
 
 @dataclass(slots=True)
@@ -45,6 +45,8 @@ class SourceSettings:
 
     def may_lose_login(self, snapshot: SnapshotSet) -> bool:
         """Return whether a restore would admit every client, although the source may not have."""
+        if snapshot.profile is not None:
+            return False
         return self.access.is_open and (self.has_required_login or self.access_read_ms < snapshot.created_ms)
 
 
@@ -87,22 +89,17 @@ def forget_unused(registry: Registry) -> None:
                 registry.records.remove_resource(KIND, cluster_id)
 
 
-def copy_to(registry: Registry, launcher: Launcher, source: SourceSettings) -> None:
-    """Give a new cluster the users, ACLs and cluster-wide settings of `source`. Idempotent."""
-    access = source.access
-    admitted = access.admitted()
-    if access.in_force == OPEN_ACCESS:
-        change_access(launcher, "acl apply", {"name": OPEN_ACCESS})
-    # The first user turns logins on, so it must be one who can log in.
-    for user in sorted(access.users.values(), key=lambda user: user.name not in admitted):
-        fields = {"name": user.name, "rules": user.access, "passwords": list(user.passwords)}
-        change_access(launcher, "user create", fields)
-    for name, members in sorted(access.acls.items()):
-        if members:
-            change_access(launcher, "acl create", {"name": name, "users": list(members)})
-    if access.in_force:
-        change_access(launcher, "acl apply", {"name": access.in_force})
-    if any(user.by_token for user in access.users.values()):
-        let_tokens_in(registry, launcher)
-    if source.values:
-        change_settings(launcher, lambda current: dict(source.values))
+def profile_to_restore(registry: Registry, snapshot: SnapshotSet) -> ClusterProfile:
+    """Return the profile for a cluster that is restored from `snapshot`. A login that the snapshot requires
+    is never dropped. Raises SnapshotInvalid."""
+    own, known = open_profile(snapshot), settings_of_source(registry, snapshot)
+    if own.is_stored and known.access_read_ms <= snapshot.created_ms:
+        return own
+    is_newer = known.access.version > own.access.version and (own.access.is_open or not known.access.is_open)
+    return replace(
+        own,
+        access=known.access if is_newer else own.access,
+        settings={**own.settings_with(STORE_PREFIX), **known.values},
+        tls=own.tls or known.tls,
+        plain=own.plain or known.plain,
+    )

@@ -9,6 +9,7 @@ from typing import Any
 
 import google_crc32c
 
+from azimuth.cluster.access.acl import Access
 from azimuth.cluster.az.topology import plan_topology
 from azimuth.cluster.backups.commands.create import OnReply
 from azimuth.cluster.control.local.launcher import Launcher
@@ -68,6 +69,7 @@ class FakeNodes:
         self.offsets: dict[NodeId, int] = {}  # offset that each node's snapshot covers; 100 by default
         self.histories: dict[str, bytes] = {}  # the encoded history record of each shard that has one
         self.record = SettingsRecord()
+        self.users = Access()
         self.is_old_release = False  # it refuses settings that it does not know
         self.change: ReplyHook = lambda node, replies: replies
 
@@ -77,6 +79,9 @@ class FakeNodes:
     def settings(self, nodes, timeout_s=1.0):
         reply = admin_pb2.SettingsReply(accepts_changes=True, record=self.record.encode())
         return {node: reply for node in nodes if node not in self.dead}
+
+    def access(self, node):
+        return admin_pb2.AccessReply(accepted=True, record=self.users.encode())
 
     def change_settings(self, node, changes):
         if not self.is_old_release:

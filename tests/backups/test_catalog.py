@@ -219,7 +219,7 @@ DAMAGES: dict[str, tuple[Damage, str]] = {
     "manifest altered": (edited(lambda text: text.replace("demo", "deno")), "the manifest was altered"),
     "manifest empty": (edited(lambda text: ""), "the manifest is not JSON"),
     "manifest no object": (edited(lambda text: "[1]"), "the manifest has format None"),
-    "later format": (edited(lambda text: text.replace('"format": 1', '"format": 3')), "reads up to 2"),
+    "later format": (edited(lambda text: text.replace('"format": 1', '"format": 4')), "reads up to 3"),
     "shard twice": (a_piece_twice, "shards are not in order"),
     "shard left out": (one_piece_only, "a shard is missing"),
     "another cluster's": (of_another_cluster, f"is of cluster {'f' * 16}, not of {CLUSTER_ID}"),

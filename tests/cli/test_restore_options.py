@@ -15,7 +15,14 @@ from azimuth.cluster.backups.commands import catalog, needed_modules
 def test_new_cluster_has_the_shards_of_the_snapshot_unless_it_is_plain(
     options, shards, tmp_path, monkeypatch
 ):
-    found = SimpleNamespace(pieces=[SimpleNamespace(snapshot=None)] * 4, size=0, incomplete="", key=None)
+    found = SimpleNamespace(
+        pieces=[SimpleNamespace(snapshot=None)] * 4,
+        size=0,
+        incomplete="",
+        key=None,
+        name="nightly",
+        profile=None,
+    )
     monkeypatch.setattr(restore, "store_with", lambda *_: None)
     monkeypatch.setattr(catalog, "load_set", lambda *_: found)
     monkeypatch.setattr(catalog, "check_present", lambda *_: None)

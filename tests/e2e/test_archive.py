@@ -53,7 +53,7 @@ def test_flushall_is_undone_after_the_encrypted_cluster_is_gone(
     moved = key.rename(short_path / "moved.keys")
     assert "name its master key with --encrypt" in run_azimuth(short_path / "new", *dry_run).stderr
     moved.rename(key)
-    assert "the restored cluster is not" in run_azimuth(short_path / "new", *dry_run).stderr
+    assert json.loads(azimuth(short_path / "new", *dry_run, "--json"))["kept"] == ["encryption"]
     with restored(short_path / "new", store, second_before, "--shards", "1") as new, new.client() as client:
         assert client.dbsize() == 51
         assert (int(client.get("secret7")), int(client.get("counter"))) == (7, 6)

@@ -1,18 +1,22 @@
 """Restores a cluster's data at a point in time from its log archive.
 
 The plan is replayed into data files (replayer.py). From there on this is the restore of a snapshot
-(backups/commands/restore/), into any number of shards. Users are not restored.
+(backups/commands/restore/), into any number of shards. It gets the users and settings of that time.
 """
 
 import time
 from collections.abc import Sequence
 
 from azimuth.cluster.archive.commands.choose import Choice
+from azimuth.cluster.archive.commands.keys import open_keys, read_key
 from azimuth.cluster.archive.commands.replayer import Replayer
+from azimuth.cluster.archive.profiles import read_profiles
 from azimuth.cluster.backups.commands.catalog import Report
+from azimuth.cluster.backups.commands.data_files import working_provider
 from azimuth.cluster.backups.commands.needed_modules import check_target_has
 from azimuth.cluster.backups.commands.restore.run import Restored, check_up, check_vacant, restore_sources
 from azimuth.cluster.backups.commands.restore.shard_link import Login
+from azimuth.cluster.backups.profile import ClusterProfile, decode_profile
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.local.up import UpOptions, plan
 from azimuth.cluster.shard.modules import without_arguments
@@ -20,17 +24,36 @@ from azimuth.cluster.system.valkey.binary import find_engine
 from azimuth.cluster.system.valkey.modules import find_modules
 
 
+def open_profile_at(choice: Choice, key_providers: Sequence[str]) -> ClusterProfile:
+    """Return the cluster's profile at the chosen time. `key_providers` are tried for the archive's key.
+    Raises SnapshotInvalid."""
+    store, cluster_id = choice.catalog.store, choice.cluster.cluster_id
+    provider = working_provider("the log archive", read_key(store, cluster_id), key_providers)
+    stored = read_profiles(store, cluster_id, choice.plan, open_keys(store, cluster_id, provider))
+    return max(
+        (decode_profile(data, provider) for data in stored),
+        key=lambda profile: profile.access.version,
+        default=ClusterProfile(plain=choice.cluster.plain, key_provider=provider),
+    )
+
+
 class TimeRestore:
     """A restore of one plan into a new cluster with `options`, or into the launcher's empty cluster if that
     is None. Its methods raise AzimuthError."""
 
     def __init__(
-        self, choice: Choice, launcher: Launcher, options: UpOptions | None, key_providers: Sequence[str]
+        self,
+        choice: Choice,
+        launcher: Launcher,
+        options: UpOptions | None,
+        key_providers: Sequence[str],
+        profile: ClusterProfile,
     ) -> None:
         """Check the target, the archive's key and the engine. `key_providers` are tried for that key."""
         self._choice = choice
         self._launcher = launcher
         self._options = options
+        self.profile = profile
         if options is None:
             check_up(launcher)
             engine, modules = (
@@ -51,5 +74,12 @@ class TimeRestore:
         shift_ms = time.time_ns() // 1_000_000 - self._choice.plan.time_ms if shift_expiry else 0
         with self.replayer.sources(max(0, shift_ms), report) as sources:
             return restore_sources(
-                sources, self._launcher, self._options, report, login, begin, may_pause=may_pause
+                sources,
+                self._launcher,
+                self._options,
+                report,
+                login,
+                begin,
+                may_pause=may_pause,
+                profile=self.profile,
             )

@@ -24,6 +24,7 @@ from azimuth.cluster.archive.replay import REPLAYED
 from azimuth.cluster.archive.session import ArchiveSetup
 from azimuth.cluster.archive.writer import ShardWriter
 from azimuth.cluster.backups.process.store_watch import OnIdentity, StoreWatch
+from azimuth.cluster.backups.profile import ClusterProfile
 from azimuth.cluster.errors import AzimuthError
 from azimuth.cluster.node import Node
 from azimuth.cluster.node.psync.replication_id import loss_setting
@@ -56,11 +57,25 @@ class WorkerConfig(NamedTuple):
     store_identity: str = ""  # "" if the cluster does not remember the store yet
 
 
+def _with_profile(
+    profile: bytes, changed_ms: int, work: Callable[[ShardWriter], Any], writer: ShardWriter
+) -> Any:
+    writer.update_profile(profile, changed_ms)
+    return work(writer)
+
+
 class WorkerProcess:
     """An `ArchiveWorker` that passes its work to a child process through a thread. The child is started when
     it is needed, and again after it has ended or timed out."""
 
-    def __init__(self, config: Callable[[], WorkerConfig], loop: asyncio.AbstractEventLoop) -> None:
+    def __init__(
+        self,
+        config: Callable[[], WorkerConfig],
+        loop: asyncio.AbstractEventLoop,
+        profile: Callable[[], tuple[bytes, int]] | None = None,
+    ) -> None:
+        """Start the thread. `profile()` returns the cluster's encoded profile, and when it has changed."""
+        self._profile = profile
         self._config = config
         self._loop = loop
         self._queue: SimpleQueue[_Request | None] = SimpleQueue()
@@ -107,6 +122,8 @@ class WorkerProcess:
                 argv = [sys.executable, "-P", "-m", "azimuth.cluster.archive.commands.worker"]
                 self._child = subprocess.Popen(argv, stdin=theirs.fileno()), ours, self._config()
             ours.send(self._child[2])
+        if work is not None and self._profile is not None:
+            work = partial(_with_profile, *self._profile(), work)
         process, connection, _ = self._child
         # Killing the child also ends a transfer that blocks because the child has stopped.
         deadline = threading.Timer(REQUEST_S, process.kill)
@@ -147,7 +164,9 @@ class ProcessArchive:
         self._loop = asyncio.get_running_loop()
         self._applied = (0, "")
         self._pauses_for_deletion = False
+        self._profile = b"", 0  # encoded, with the time of its last change
         node.cluster_settings.observers.append(self._apply)
+        node.user_log.on_changed.add(self._update_profile)
         self._apply()
         self._watch = StoreWatch(
             node.cluster_settings, lambda: settings.config, self._directory, self._adopt_bucket
@@ -165,11 +184,22 @@ class ProcessArchive:
             self._node.clients.unpause_clients()
         snapshots = self._settings.config.snapshots
         days = snapshots.archive_days
+        self._update_profile()
         store = snapshots.store_in(self._directory) if days else ""
         if (days, store) != self._applied:
             self._applied = days, store
-            open_worker = partial(WorkerProcess, partial(self._worker_config, store), self._loop)
+            open_worker = partial(
+                WorkerProcess, partial(self._worker_config, store), self._loop, lambda: self._profile
+            )
             self._node.archiver.configure(ArchiveSetup(open_worker, days * DAY_MS) if days else None)
+
+    def _update_profile(self) -> None:
+        config, node = self._settings.config, self._node
+        if config.snapshots.archive_days:
+            kind = bool(config.tls), config.plain, config.sentinel_master_name
+            profile = ClusterProfile(node.users.access, node.cluster_settings.values, *kind).encode()
+            if profile != self._profile[0]:
+                self._profile = profile, node.wall_ms()
 
     def _worker_config(self, store: str) -> WorkerConfig:
         config = self._settings.config

@@ -8,6 +8,7 @@
     catalog.py         the manifest, and listing, copying, exporting and deleting snapshots
     data_files.py      data files and their encryption; rewrap.py changes the master key
     create.py          takes a snapshot of a running cluster
+    snapshot_profile.py  adds the cluster's users and settings to a snapshot, and reads them
     automatic.py       takes the daily snapshot and deletes expired ones; daily.py runs it for a node
     without_proof_keys.py  removes the test keys of the console and the demo from a new snapshot
     scratch_engine.py  a short-lived engine that loads one data file for inspection

@@ -7,7 +7,7 @@
 The manifest names the cluster, contains each shard's own manifest (cluster/shard/snapshot/manifest.py) and
 carries its own SHA-256. Names chosen by users consist of letters, digits and `-`. Automatic names are
 `automatic.CLUSTER-DATE`, so the two cannot collide. The manifest of an encrypted snapshot (data_files.py)
-holds the wrapped data key and has format 2, which older versions refuse.
+holds the wrapped data key. Format 2 has added that key, and format 3 the profile (backups/profile.py).
 
 A store may be any directory and may contain other files. Only files with the names above are ever touched.
 """
@@ -34,7 +34,9 @@ from azimuth.cluster.backups.commands.data_files import (
     encrypted,
     make_key,
     open_key,
+    seal,
     stored_size,
+    unseal,
 )
 from azimuth.cluster.backups.commands.store import (
     FolderUnreadable,
@@ -50,7 +52,7 @@ from azimuth.cluster.shard.snapshot.manifest import NewerManifest, Snapshot, che
 from azimuth.cluster.system.directory import sync_directory
 from azimuth.cluster.wal.encryption import FileKeys
 
-FORMAT_VERSION, ENCRYPTED_FORMAT_VERSION = 1, 2
+FORMAT_VERSION, ENCRYPTED_FORMAT_VERSION, PROFILE_FORMAT_VERSION = 1, 2, 3
 MANIFEST: Final = "manifest.json"
 NAME_CHARS_MAX: Final = 255
 _NAME: Final = re.compile(r"[A-Za-z0-9-]{1,255}")
@@ -91,6 +93,15 @@ class Piece:
 
 
 @dataclass(frozen=True, slots=True)
+class StoredProfile:
+    """The users and settings in a snapshot (snapshot_profile.py)."""
+
+    text: str = field(repr=False)  # encrypted like the data files
+    # Whether a release that would ignore them must refuse the snapshot. False while a node runs such a one.
+    is_required: bool = True
+
+
+@dataclass(frozen=True, slots=True)
 class SnapshotSet:
     """The manifest of a user snapshot, which covers all shards of a cluster."""
 
@@ -102,6 +113,7 @@ class SnapshotSet:
     key: WrappedKey | None = None  # key of the data files; None if they are unencrypted
     incomplete: str = ""  # why the cluster's data were incomplete, such as an unfinished copy of a source
     lineage: tuple[str, ...] = ()  # of an automatic snapshot (automatic.py); its own id is the last
+    profile: StoredProfile | None = None
 
     @property
     def size(self) -> int:
@@ -126,6 +138,8 @@ class SnapshotSet:
         record: dict[str, Any] = {
             "format": FORMAT_VERSION,
             **self._encryption(),
+            **({"profile": self.profile.text} if self.profile else {}),
+            **({"format": PROFILE_FORMAT_VERSION} if self.profile and self.profile.is_required else {}),
             **({"incomplete": self.incomplete} if self.incomplete else {}),
             **({"lineage": " ".join(self.lineage)} if self.lineage else {}),
             "name": self.name,
@@ -178,10 +192,10 @@ def _decode_set(name: str, data: bytes) -> SnapshotSet:
     except ValueError, RecursionError:
         raise SnapshotInvalid("the manifest is not JSON (truncated?)") from None
     version = record.get("format") if isinstance(record, dict) else None
-    if version not in (FORMAT_VERSION, ENCRYPTED_FORMAT_VERSION):
-        is_newer = type(version) is int and version > ENCRYPTED_FORMAT_VERSION
+    if version not in (FORMAT_VERSION, ENCRYPTED_FORMAT_VERSION, PROFILE_FORMAT_VERSION):
+        is_newer = type(version) is int and version > PROFILE_FORMAT_VERSION
         raise (NewerManifest if is_newer else SnapshotInvalid)(
-            f"the manifest has format {version!r}; this version reads up to {ENCRYPTED_FORMAT_VERSION}"
+            f"the manifest has format {version!r}; this version reads up to {PROFILE_FORMAT_VERSION}"
         )
     if record.get("sha256") != checksum(record, "sha256"):
         raise SnapshotInvalid("the manifest was altered: its checksum is not that of its text")
@@ -195,7 +209,9 @@ def _decode_set(name: str, data: bytes) -> SnapshotSet:
     if not isinstance(shards, list) or not shards:
         raise SnapshotInvalid("the manifest names no shards")
     pieces = tuple(_decode_piece(each) for each in shards)
-    encryption = None if version == FORMAT_VERSION else _decode_key(record.get("encryption"))
+    is_encrypted = version == ENCRYPTED_FORMAT_VERSION or "encryption" in record
+    encryption = _decode_key(record.get("encryption")) if is_encrypted else None
+    is_required, profile = version == PROFILE_FORMAT_VERSION, record.get("profile")
     found = SnapshotSet(
         name,
         record["cluster_name"],
@@ -205,6 +221,7 @@ def _decode_set(name: str, data: bytes) -> SnapshotSet:
         encryption,
         str(record.get("incomplete", "")),
         tuple(str(record.get("lineage", "")).split()),
+        StoredProfile(str(profile), is_required) if is_required or profile else None,
     )
     check_pieces(found)
     return found
@@ -570,6 +587,9 @@ def copy_set(
         if key is not None and not encryption and (latest := load_set(source, name)).pieces == found.pieces:
             key = latest.key  # the master key may have been rotated meanwhile
         copied = replace(found, name=new_name, key=key, pieces=pieces)
+        if encryption and found.profile is not None:
+            text = seal(unseal(found.profile.text, keys), new_keys)
+            copied = replace(copied, profile=replace(found.profile, text=text))
         publish(target, copied)
     return copied
 

@@ -43,6 +43,7 @@ from azimuth.cluster.backups.commands.catalog import (
 )
 from azimuth.cluster.backups.commands.data_files import DataFile, make_key, writer
 from azimuth.cluster.backups.commands.rewrap import follow_rotation
+from azimuth.cluster.backups.commands.snapshot_profile import AsksProfile, capture_profile
 from azimuth.cluster.backups.commands.store import SnapshotRepository, open_new
 from azimuth.cluster.backups.commands.without_proof_keys import without_proof_keys
 from azimuth.cluster.control.slowness import slowness
@@ -84,7 +85,7 @@ class Source(Protocol):
         ...
 
 
-class AsksNodes(Protocol):
+class AsksNodes(AsksProfile, Protocol):
     """The methods of `AdminClient` that taking a snapshot needs."""
 
     def statuses(self, nodes: Sequence[NodeId], timeout_s: float = 1.0) -> dict[NodeId, NodeStatus]: ...
@@ -136,7 +137,7 @@ def create_set(
             join_reasons(incomplete),
         )
         check_whole(found)
-        found = replace(found, lineage=commit_lineage())
+        found = replace(found, profile=capture_profile(config, admin, keys), lineage=commit_lineage())
         publish(store, found)
         if not encryption and key is not None:
             found = follow_rotation(store, found, load(source.config_path).encryption)

@@ -7,6 +7,7 @@ In a store that copies of a cluster share, a rotation keeps the data key wrapped
 too, because the other copy has only those.
 """
 
+import base64
 import hmac
 import os
 import secrets
@@ -25,9 +26,10 @@ from azimuth.cluster.runtime.valkey.rdb_transfer import open_data_file
 from azimuth.cluster.system.directory import RealFile
 from azimuth.cluster.system.security.master_keys import is_command, provider_of, wrap_verified
 from azimuth.cluster.wal.encrypted_files import EncryptedFile, encrypted_size
-from azimuth.cluster.wal.encryption import KEY_BYTES, FileKeys
+from azimuth.cluster.wal.encryption import KEY_BYTES, Altered, FileKeys
 
 PIECE_BYTES = 1 << 20
+_SEALED = b"manifest"  # the associated data of an encrypted field
 
 
 class MasterKeyUnavailable(SnapshotInvalid):
@@ -110,6 +112,26 @@ def encrypted(file: DataFile, keys: FileKeys | None) -> Iterator[Path]:
         yield path
 
 
+def seal(data: bytes, keys: FileKeys | None) -> str:
+    """Return `data` as text for a manifest, encrypted if `keys` are given."""
+    parts = [data]
+    if keys is not None:
+        cipher, wrapped = keys.make()
+        parts = [wrapped, cipher.encrypt(0, data, _SEALED)]
+    return " ".join(base64.b64encode(part).decode() for part in parts)
+
+
+def unseal(text: str, keys: FileKeys | None) -> bytes:
+    """Return the data that `seal` has converted to `text`. Raises SnapshotInvalid."""
+    try:
+        if keys is None:
+            return base64.b64decode(text, validate=True)
+        wrapped, data = map(base64.b64decode, text.split())
+        return keys.open(wrapped).open(0, data, _SEALED)
+    except ValueError, Altered:
+        raise SnapshotInvalid("the users and settings in the snapshot's manifest were altered") from None
+
+
 def stored_size(size: int, key: WrappedKey | None) -> int:
     """Return the size that `size` bytes of data take in a store, including any encryption overhead."""
     return size if key is None else encrypted_size(size)
@@ -135,6 +157,15 @@ def unwrap_key(what: str, key: WrappedKey, trusted: Collection[str]) -> bytes:
     a store must not be able to run a program. The other trusted providers of the same kind are tried next,
     because a key file or a program may have moved. The same is then done for the earlier master keys.
     """
+    return _unwrap(what, key, trusted)[0]
+
+
+def working_provider(what: str, key: WrappedKey | None, trusted: Collection[str]) -> str:
+    """Return the provider with which `unwrap_key` decrypts `key`, or "" if there is no key."""
+    return "" if key is None else _unwrap(what, key, trusted)[1]
+
+
+def _unwrap(what: str, key: WrappedKey, trusted: Collection[str]) -> tuple[bytes, str]:
     failures = []
     for each in key.alternatives():
         kind = each.provider.partition(":")[0]
@@ -148,7 +179,7 @@ def unwrap_key(what: str, key: WrappedKey, trusted: Collection[str]) -> bytes:
                 failures.append(str(error))
                 continue
             if key.id in ("", id_of(plain)):
-                return plain
+                return plain, provider
             failures.append("the key command has returned another key")
     raise MasterKeyUnavailable(f"{what} is encrypted: {'; '.join(dict.fromkeys(failures))}")
 

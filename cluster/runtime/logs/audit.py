@@ -64,7 +64,7 @@ def described(request: Any) -> dict[str, object]:
     for field, value in request.ListFields():
         if field.name == "fields":  # the JSON of a change to users
             given = json.loads(value)
-            found |= {name: given[name] for name in sorted(given) if name != "passwords"}
+            found |= {name: given[name] for name in sorted(given) if name not in ("passwords", "record")}
         elif field.name == "changes":  # the JSON of a change to settings
             found |= _described_settings(value)
         elif isinstance(value, (str, int)):

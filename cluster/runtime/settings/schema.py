@@ -25,13 +25,13 @@ from azimuth.cluster.node.setting_names import (
     STORE_PREFIX,
     UNFINISHED_PREFIX,
 )
+from azimuth.cluster.node.setting_names import NETWORK_ALLOW as NETWORK_ALLOW
 from azimuth.cluster.shard.settings import Changes, Values
 from azimuth.cluster.system.allowed_commands import allowed_commands
 from azimuth.cluster.system.config import ClusterConfig, SnapshotSettings
 from azimuth.cluster.system.security.allowlist import checked_network, sorted_networks
 
 PARAMETER: Final = PARAMETER_PREFIX
-NETWORK_ALLOW: Final = "network.allow"  # networks, separated by spaces
 SNAPSHOT: Final = "snapshots."
 IAM_KEY: Final = "iam."
 VALUES_BYTES_MAX: Final = 512 << 10

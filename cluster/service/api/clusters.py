@@ -238,6 +238,7 @@ def create_cluster(call: Call) -> Answer:
                 options,
                 details,
                 snapshot=snapshot,
+                without=["users"] * (acl == OPEN_ACCESS) + ["parameters"] * bool(group),
                 parameters=parameter_values(call, group) if group else {},
                 acl=acl if acl != OPEN_ACCESS else None,
                 days=options.retention_days,

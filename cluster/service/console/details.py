@@ -5,6 +5,7 @@ from typing import Any, Final
 
 from azimuth.cluster.access.acl import ALL_USERS, OPEN_ACCESS
 from azimuth.cluster.access.operations import change_access, read_access
+from azimuth.cluster.backups import profile as profiles
 from azimuth.cluster.backups.commands.catalog import delete_set, list_sets, load_set
 from azimuth.cluster.backups.commands.locations import open_repository
 from azimuth.cluster.control.local.launcher import Launcher
@@ -13,10 +14,15 @@ from azimuth.cluster.control.monitoring.cost import bills, measure, read_prices
 from azimuth.cluster.control.settings import set_parameters
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.front.commands.parameters import PARAMETERS, without_effect
+from azimuth.cluster.node.setting_names import NETWORK_ALLOW
 from azimuth.cluster.operations.settings import Settings, read_settings
 from azimuth.cluster.runtime.settings.schema import PARAMETER
 from azimuth.cluster.service.service import Service
-from azimuth.cluster.service.source_settings import forget_unused, settings_of_source
+from azimuth.cluster.service.source_settings import (
+    forget_unused,
+    profile_to_restore,
+    recorded,
+)
 
 Row = dict[str, Any]
 PASSWORD_CHARS: Final = (16, 128)  # MemoryDB's limits
@@ -49,13 +55,14 @@ def delete_snapshot(service: Service, name: str) -> Row:
 def snapshot_source(service: Service, name: str) -> Row:
     """Return what a restore of the snapshot `name` would copy from the snapshot's cluster."""
     snapshot = load_set(open_repository(str(service.snapshots)), name)
-    source = settings_of_source(service, snapshot)
+    profile = profile_to_restore(service, snapshot)
     return {
-        "tls": source.tls,
-        "plain": source.plain,
-        "users": len(source.access.admitted()),
-        "settings": len(source.values),
-        "may_lose_login": source.may_lose_login(snapshot),
+        "tls": profile.tls,
+        "plain": profile.plain,
+        "encrypted": bool(profile.key_provider),
+        "users": len(profile.access.admitted()),
+        "settings": len(profile.settings_with(*profiles.PARAMETERS, NETWORK_ALLOW)),
+        "may_lose_login": recorded(service, snapshot.cluster_id).may_lose_login(snapshot),
     }
 
 
@@ -64,22 +71,22 @@ def restore(service: Service, body: Row) -> Row:
     protection and parameters of the snapshot's cluster. Raises ConfigError if a login might be lost, unless
     `body["allow_open"]` is set."""
     snapshot = load_set(open_repository(str(service.snapshots)), str(body.get("snapshot", "")))
-    source = settings_of_source(service, snapshot)
+    profile, source = profile_to_restore(service, snapshot), recorded(service, snapshot.cluster_id)
     if source.may_lose_login(snapshot) and not body.get("allow_open"):
         raise ConfigError(
             f"cluster {snapshot.cluster_name} may have required a login, and its users are not known: "
             "confirm that the new cluster admits every client"
         )
     shards = body.get("shards")
-    plain = bool(body.get("plain", source.plain and shards in (None, 1)))
-    options = UpOptions(shards=1 if plain else shards, plain=plain or None, tls=source.tls or None)
+    plain = bool(body.get("plain", profile.plain and shards in (None, 1)))
+    options = UpOptions(shards=1 if plain else shards, plain=plain, tls=profile.tls or None)
     # Later changes of the API's users must reach the new cluster too.
-    follows_acl = source.service_acl == source.access.in_force and service.records.resource(
+    follows_acl = source.service_acl == profile.access.in_force and service.records.resource(
         "acl", source.service_acl
     )
     acl = source.service_acl if follows_acl else None
     name, details = str(body.get("to", "")), {"ACLName": acl} if acl else {}
-    made = service.create(name, options, details, snapshot=snapshot.name, source=snapshot.cluster_id, acl=acl)
+    made = service.create(name, options, details, snapshot=snapshot.name, acl=acl)
     return {"name": made.name}
 
 

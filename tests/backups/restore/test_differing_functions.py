@@ -7,6 +7,7 @@ from azimuth.cluster.backups.commands.catalog import no_report
 from azimuth.cluster.backups.commands.data_files import DataFile
 from azimuth.cluster.backups.commands.restore import new_cluster, run
 from azimuth.cluster.backups.commands.scratch_engine import loaded
+from azimuth.cluster.backups.profile import ClusterProfile
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.local.up import plan
 from azimuth.cluster.errors import SnapshotInvalid
@@ -53,7 +54,7 @@ def assert_hold(paths, functions):
 def test_new_cluster_gets_the_first_shards_libraries(functions, store, tmp_path, shards):
     launcher = Launcher(tmp_path / "new")
     launcher.create(plan(options(shards)))
-    run.seed_set(store, "it", launcher, no_report)
+    run.seed_set(store, "it", launcher, no_report, ClusterProfile())
     assert_hold(launcher.directory.rglob("*-001/**/*.rdb"), functions)
 
 

@@ -8,5 +8,6 @@ large_values.py  writes the values that are too large for one command
 lost_replies.py  finds out which writes were executed although their replies were lost
 undo.py          removes the keys of a failed restore
 indexes.py       restores index definitions
+protection.py    gives the cluster the backup's users, settings, encryption and TLS
 mark.py          marks the data as incomplete until they are verified
 """

@@ -192,6 +192,10 @@ class Target:
         (databases,) = self._ask(shard, [("INFO", "keyspace")])
         return sum(stats["keys"] for stats in databases.values())
 
+    def largest_shard_bytes(self) -> int:
+        """Return the memory that the engine of the fullest shard uses."""
+        return max(int(self._ask(shard, [("INFO", "memory")])[0]["used_memory"]) for shard in self._links)
+
     def missing_libraries(self, functions: dict[str, bytes]) -> dict[str, bytes]:
         """Return the libraries among `functions` that the cluster did not have when it was found empty."""
         return dict(functions.items() - self._libraries_before.items())

@@ -30,12 +30,14 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import FIRST_EXCEPTION, CancelledError, ThreadPoolExecutor, wait
 from contextlib import AbstractContextManager, ExitStack, closing
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Final, NamedTuple
 
 import google_crc32c
 
+from azimuth.cluster.access.acl import Access
 from azimuth.cluster.backups.commands.catalog import Report, check_digest
 from azimuth.cluster.backups.commands.data_files import PIECE_BYTES, DataFile, writer
 from azimuth.cluster.backups.commands.rdb_records import Reader, RecordPart, Records, Unknown
@@ -477,9 +479,10 @@ def _known_digest(source: Source) -> str:
 
 
 def seed(
-    launcher: Launcher, sources: Sequence[Source], inspect: Inspect, report: Report
+    launcher: Launcher, sources: Sequence[Source], inspect: Inspect, report: Report, access: Access
 ) -> tuple[dict[ShardId, ShardFile], dict[str, bytes]]:
-    """Write initial snapshots for all nodes of a configured cluster that has never run.
+    """Write initial snapshots for all nodes of a configured cluster that has never run. The nodes start with
+    the users `access`.
 
     Returns the shards' files and the function libraries. Raises AzimuthError or OSError on failure.
     """
@@ -488,11 +491,12 @@ def seed(
     seeding = Seeding(destination_of(launcher, ShardMap(topology)), places, inspect)
     reason = mark_of(sources)
     made = seeding.run(sources, report, reason and restored_record(RESTORE_ID, reason).encode().hex())
+    users = replace(access, version=1).encode().hex() if access.users else ""
     for shard, files in places.items():
         for file in files:
             with closing(RealDirectory(file.path.parent)) as plain:
                 directory = EncryptedDirectory(plain, file.keys) if file.keys else plain
-                publish(directory, file.path.name, made[shard].manifest)
+                publish(directory, file.path.name, replace(made[shard].manifest, access=users))
     return made, seeding.functions
 
 

@@ -15,6 +15,7 @@ index definitions (indexes.py) go to every shard.
 4. After a failure, a cluster that was created for the restore is stopped and deleted. From any other cluster
    the restored keys are removed. Neither happens where a client has written (undo.py).
 5. While a cluster serves with only part of the keys, its data are marked as incomplete (mark.py).
+6. No data are served with less protection than the backup's cluster had (protection.py).
 """
 
 import time
@@ -29,6 +30,8 @@ from typing import Final
 
 import redis
 
+from azimuth.cluster.access.acl import Access
+from azimuth.cluster.access.operations import read_access
 from azimuth.cluster.backups.commands.catalog import (
     Report,
     check_complete,
@@ -40,6 +43,7 @@ from azimuth.cluster.backups.commands.catalog import (
 )
 from azimuth.cluster.backups.commands.data_files import DataFile, open_key
 from azimuth.cluster.backups.commands.needed_modules import check_planned_has, check_target_has, needed_by
+from azimuth.cluster.backups.commands.restore import protection
 from azimuth.cluster.backups.commands.restore.batches import Reading, in_turn
 from azimuth.cluster.backups.commands.restore.bulk_load import Loading, plan
 from azimuth.cluster.backups.commands.restore.disk_space import memory_bytes
@@ -62,7 +66,9 @@ from azimuth.cluster.backups.commands.restore.new_cluster import (
 )
 from azimuth.cluster.backups.commands.restore.shard_link import Login
 from azimuth.cluster.backups.commands.scratch_engine import Scratch, loaded
+from azimuth.cluster.backups.commands.snapshot_profile import open_profile
 from azimuth.cluster.backups.commands.store import SnapshotRepository
+from azimuth.cluster.backups.profile import ClusterProfile
 from azimuth.cluster.control.local.cluster_directory import RESTORING_NAME
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.local.new_cluster import freeze_and_find_writes, removed_on_error
@@ -259,13 +265,14 @@ def restore_set(
     may_pause: bool = True,
     allow_incomplete: bool = False,
     key_providers: Sequence[str] = (),
+    profile: ClusterProfile | None = None,
 ) -> Restored:
     """Restore snapshot `name` into a new or an existing cluster.
 
     With `options`, a new cluster is created. Without, the launcher's running cluster is used and must be
     empty. `may_pause` allows a bulk load of whole files, which is faster but makes clients wait. A
     snapshot whose data are marked as incomplete needs `allow_incomplete`. `key_providers` are tried for the
-    key of an encrypted snapshot, besides that of the target.
+    key of an encrypted snapshot, besides that of the target. `profile` replaces the snapshot's own.
 
     Raises AzimuthError on failure. The restore is then rolled back, unless a client has already written to
     the cluster.
@@ -275,23 +282,30 @@ def restore_set(
         check_up(launcher)
     else:
         check_vacant(launcher)
+    found = load_set(store, name)
     if not allow_incomplete:
-        check_complete(load_set(store, name))
+        check_complete(found)
     own = launcher.config.encryption if options is None else options.encrypt
     sources = snapshot_sources(store, name, [own or "", *key_providers], report)
-    return restore_sources(sources, launcher, options, report, login, begin, may_pause=may_pause)
+    profile = profile or open_profile(found, own or "", *key_providers)
+    options = options and protection.options_with(options, profile, len(sources))
+    return restore_sources(
+        sources, launcher, options, report, login, begin, may_pause=may_pause, profile=profile
+    )
 
 
-def seed_set(store: SnapshotRepository, name: str, launcher: Launcher, report: Report) -> Restored:
+def seed_set(
+    store: SnapshotRepository, name: str, launcher: Launcher, report: Report, profile: ClusterProfile
+) -> Restored:
     """Restore a snapshot into the node directories of a cluster that has never run, without starting it.
-    Raises AzimuthError on failure."""
+    Its configuration must have the settings of `profile`. Raises AzimuthError on failure."""
     if not can_seed(launcher):
         raise ConfigError("--restore needs Valkey 9: start an empty cluster, and restore into that")
     check_complete(load_set(store, name))
     done = Restored()
-    sources = snapshot_sources(store, name, [launcher.config.encryption], report)
+    sources = snapshot_sources(store, name, [launcher.config.encryption, profile.key_provider], report)
     check_planned_has(f"snapshot {name}", needed_by(source.manifest for source in sources), launcher)
-    _seed(sources, launcher, done, report)
+    _seed(sources, launcher, done, report, profile.access)
     return done
 
 
@@ -326,25 +340,40 @@ def restore_sources(
     begin: float,
     *,
     may_pause: bool,
+    profile: ClusterProfile | None = None,
 ) -> Restored:
     """Restore `sources` into a new cluster if `options` is given, and otherwise into the launcher's empty
-    one. `begin` is the monotonic time at which the command started."""
+    one. `begin` is the monotonic time at which the command started. `options` must agree with
+    the backup's `profile` (`options_with`)."""
     check_target_has(sources[0].label, needed_by(source.manifest for source in sources), launcher, options)
-    done = Restored()
+    done, profile = Restored(), profile or ClusterProfile()
     if options is None:
-        _restore_to_running_cluster(sources, launcher, login, done, report, may_pause=may_pause)
+        protection.check_protects(launcher.config, profile)
+        users = Access() if _has_newer_users(launcher, sources, profile.access) else profile.access
+        with protection.gaining_users(launcher, users, login) as admitted:
+            _restore_to_running_cluster(
+                sources, launcher, admitted, profile, done, report, may_pause=may_pause
+            )
     else:
-        _restore_to_new_cluster(sources, launcher, options, done, report)
+        _restore_to_new_cluster(sources, launcher, options, profile, done, report)
     nodes = [node for node in launcher.topology.nodes if not node.journal_only]
     done.endpoints = ["{}:{}".format(*node.client_address) for node in nodes]
     done.seconds = time.monotonic() - begin
     return done
 
 
+def _has_newer_users(launcher: Launcher, sources: Sequence[Source], backup: Access) -> bool:
+    """Return whether the target is the backup's own cluster, and has not lost its users. Those that it has
+    deleted since the backup must not come back."""
+    is_source = any(it.manifest and it.manifest.cluster_id == launcher.topology.cluster_id for it in sources)
+    return is_source and read_access(launcher).version >= backup.version
+
+
 def _restore_to_running_cluster(
     sources: Sequence[Source],
     launcher: Launcher,
     login: Login | None,
+    profile: ClusterProfile,
     done: Restored,
     report: Report,
     *,
@@ -369,28 +398,45 @@ def _restore_to_running_cluster(
             except BaseException as why:
                 why.add_note(_INDEXES_INCOMPLETE)
                 raise
+        try:
+            protection.gain_settings(launcher, target, profile, len(sources))
+        except BaseException as why:
+            why.add_note("All data are restored and verified, but the backup's settings are not.")
+            raise
 
 
 def _restore_to_new_cluster(
-    sources: Sequence[Source], launcher: Launcher, options: UpOptions, done: Restored, report: Report
+    sources: Sequence[Source],
+    launcher: Launcher,
+    options: UpOptions,
+    profile: ClusterProfile,
+    done: Restored,
+    report: Report,
 ) -> None:
     files, functions = dict[ShardId, ShardFile](), dict[str, bytes]()
+    login = None if profile.access.is_open else protection.new_login()
+    first_users = Access() if login is None else protection.admitting(Access(), login)
 
     def begin() -> None:
         nonlocal files, functions
         if can_seed(launcher):
-            files, functions = _seed(sources, launcher, done, report)
+            files, functions = _seed(sources, launcher, done, report, first_users)
 
     target: Target | None = None
+    has_admitted_clients = False
 
     def has_writes() -> bool:
         # The restore's own writes are commits too, so only the engines' counters can show whether a client
         # wrote.
+        if files and login is not None and not has_admitted_clients:
+            return False
         return freeze_and_find_writes(launcher) if files or not target else target.may_have_client_writes()
 
     mark = RestoreMark(launcher, mark_of(sources))
     with ExitStack() as links, new_cluster(launcher, options, report, begin, has_writes):
-        target = links.enter_context(Target(launcher, undoes=False))
+        if login is not None and not files:
+            protection.replace_users(launcher, lambda current: first_users)
+        target = links.enter_context(Target(launcher, login, undoes=False))
         # Shards that start from files have every key at once, so their first backups need no mark.
         with mark.after_failure() if files else mark.until_success():
             indexes = IndexRestore(target, read_indexes(target, sources, report))
@@ -399,6 +445,10 @@ def _restore_to_new_cluster(
             else:
                 fill(target, sources, done, report)
             indexes.finish()
+        protection.gain_settings(launcher, target, profile, len(sources))
+        if profile.access.users:
+            has_admitted_clients = True
+            protection.replace_users(launcher, lambda current: profile.access)
 
 
 def _check_seeded(
@@ -425,11 +475,13 @@ def _check_seeded(
 
 
 def _seed(
-    sources: Sequence[Source], launcher: Launcher, done: Restored, report: Report
+    sources: Sequence[Source], launcher: Launcher, done: Restored, report: Report, access: Access
 ) -> tuple[dict[ShardId, ShardFile], dict[str, bytes]]:
     begin = time.monotonic()
     try:
-        files, functions = seed(launcher, sources, partial(inspect_file, plain=launcher.config.plain), report)
+        files, functions = seed(
+            launcher, sources, partial(inspect_file, plain=launcher.config.plain), report, access
+        )
     except OSError as error:
         raise RestoreFailed(f"{error.filename or launcher.directory}: {error.strerror}") from None
     _count(files, done, begin)

@@ -174,12 +174,12 @@ export class Tables {
 
   async restore({ name, cluster, shards: shardCount }) {
     const source = await get(`/console/snapshots/${encodeURIComponent(name)}/source`);
-    const copied = [source.users && plural(source.users, "user"), source.tls && "TLS", source.settings && plural(source.settings, "changed setting")].filter(Boolean);
+    const copied = [source.users && plural(source.users, "user"), source.tls && "TLS", source.encrypted && "encryption", source.settings && plural(source.settings, "changed setting")].filter(Boolean);
     await ask({
       title: `Restore ${name}`, yes: "Restore",
       text: [
         "All data go into a new cluster. No other cluster is changed.", copied.length ? `It gets from ${cluster}: ${copied.join(", ")}.` : "",
-        source.may_lose_login ? `${cluster} may have required a login, but a snapshot holds no users, and the service has none to copy.`
+        source.may_lose_login ? `${cluster} may have required a login, but this snapshot holds no users, and the service has none to copy.`
           : source.users ? "" : `Like ${cluster}, it requires no login.`,
       ].filter(Boolean),
       fields: [

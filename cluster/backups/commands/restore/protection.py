@@ -1,0 +1,148 @@
+"""Gives the target of a restore the profile of the backup (backups/profile.py).
+
+1. A new cluster has its encryption, TLS and network rules in its first cluster.toml. An existing one that
+   lacks encryption or TLS is refused.
+2. Logins are required before any data arrive. The restore cannot know a password of the backup's users, so it
+   logs in as a temporary user. In a new cluster that is the only user until the data are verified.
+3. Parameters follow the data, so that a memory limit evicts nothing before the data are verified.
+4. An existing cluster keeps the users and settings that it has, and gains the others.
+"""
+
+import hashlib
+import secrets
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import replace
+
+from azimuth.cluster.access.acl import ALL_PERMISSIONS, Access, User
+from azimuth.cluster.access.operations import change_access, read_access
+from azimuth.cluster.backups.commands.restore.key_writer import RestoreFailed, Target
+from azimuth.cluster.backups.commands.restore.shard_link import Login
+from azimuth.cluster.backups.profile import PARAMETERS, ClusterProfile
+from azimuth.cluster.control.local.launcher import Launcher
+from azimuth.cluster.control.local.processes import uninterrupted
+from azimuth.cluster.control.local.up import UpOptions
+from azimuth.cluster.control.settings import change_settings
+from azimuth.cluster.errors import AzimuthError, ConfigError
+from azimuth.cluster.front.commands.parameters import MAXMEMORY
+from azimuth.cluster.node.setting_names import ALLOWED_COMMANDS, NETWORK_ALLOW, PARAMETER_PREFIX, STORE_PREFIX
+from azimuth.cluster.operations.settings import NodeSettings
+from azimuth.cluster.system.config import ClusterConfig
+
+
+def options_with(options: UpOptions, profile: ClusterProfile, shards: int) -> UpOptions:
+    """Fill in the omitted `options` of a new cluster from a backup with `profile` and so many `shards`."""
+    plain = profile.plain and options.shards in (None, 1) if options.plain is None else options.plain
+    sentinel = {"sentinel_master_name": profile.sentinel_master_name or None} if plain else {}
+    return replace(
+        options,
+        shards=(1 if plain else shards) if options.shards is None else options.shards,
+        plain=plain or options.plain,
+        tls=profile.tls or None if options.tls is None else options.tls,
+        encrypt=options.encrypt or profile.key_provider or None,
+        settings=profile.settings_with(NETWORK_ALLOW, ALLOWED_COMMANDS),
+        other_flags={**options.other_flags, **sentinel},
+    )
+
+
+def check_protects(config: ClusterConfig, profile: ClusterProfile) -> None:
+    """Raise ConfigError if an existing cluster with `config` cannot protect data as `profile` requires."""
+    for part, is_lacking in (
+        ("encryption", profile.key_provider and not config.encryption),
+        ("tls", profile.tls and not config.tls),
+        ("users", not profile.access.is_open and config.durability == "async"),
+    ):
+        if is_lacking:
+            raise ConfigError(
+                f"the backup's cluster had {part.replace('tls', 'TLS')}, and the cluster in --dir has none: "
+                f"restore into a new directory, or give --without {part}"
+            )
+
+
+def new_login() -> Login:
+    """Return the name and the password for a temporary user."""
+    return Login(f"azimuth-restore-{secrets.token_hex(4)}", secrets.token_hex(32))
+
+
+def admitting(access: Access, login: Login) -> Access:
+    """Return `access` with a user who may log in with `login`, and has all permissions."""
+    user = User(login.user, ALL_PERMISSIONS, (hashlib.sha256(login.password.encode()).hexdigest(),))
+    acls = {name: (*it, user.name) if name == access.in_force else it for name, it in access.acls.items()}
+    return replace(access, users={**access.users, user.name: user}, acls=acls)
+
+
+def _excluding(access: Access, login: Login) -> Access:
+    users = {name: user for name, user in access.users.items() if name != login.user}
+    acls = {name: tuple(it for it in members if it in users) for name, members in access.acls.items()}
+    return replace(access, users=users, acls=acls)
+
+
+def merged_users(current: Access, backup: Access) -> Access:
+    """Return the users of a cluster that has `current` ones, after it has gained those of a `backup`."""
+    if not current.is_open:  # users whom the backup's ACL keeps out must not get in through another ACL
+        return replace(current, users={**backup.admitted(), **current.users})
+    if not backup.users:
+        return current
+    return replace(backup, users={**current.users, **backup.users}, acls={**current.acls, **backup.acls})
+
+
+def replace_users(launcher: Launcher, edit: Callable[[Access], Access]) -> None:
+    """Replace all users and ACLs with `edit(current)` in one step. Raises AzimuthError unless every shard
+    has the result."""
+    current = read_access(launcher)
+    if (wanted := replace(edit(current), version=current.version)) == current:
+        return
+    behind = change_access(launcher, "access replace", {"record": wanted.encode().hex()}).behind
+    for shard in launcher.topology.shards:
+        if all(node.id in behind for node in shard.nodes):
+            raise RestoreFailed(f"shard {shard.id} has not received the users: see `azimuth status`")
+
+
+@contextmanager
+def gaining_users(launcher: Launcher, backup: Access, login: Login | None) -> Iterator[Login | None]:
+    """Add the users of a `backup` to an existing cluster, and yield the login for the restore in the `with`
+    block. If the block fails and leaves no keys, the cluster gets back its previous users."""
+    if not backup.users:
+        yield login
+        return
+    before = read_access(launcher)
+    if backup.is_open or not before.is_open:
+        yield login
+        replace_users(launcher, lambda current: merged_users(current, backup))
+        return
+    if not launcher.config.needs_users:  # otherwise no client can log in yet
+        with Target(launcher, login) as target:
+            target.check_empty()  # a cluster that is in use must not lock its clients out
+    login = new_login()
+    replace_users(launcher, lambda current: admitting(merged_users(current, backup), login))
+    try:
+        yield login
+    except BaseException:
+        with uninterrupted(), suppress(AzimuthError):
+            with suppress(AzimuthError), Target(launcher, login) as target:
+                target.check_empty()
+                replace_users(launcher, lambda current: before)
+            replace_users(launcher, lambda current: _excluding(current, login))
+        raise
+    replace_users(launcher, lambda current: _excluding(current, login))
+
+
+def gain_settings(launcher: Launcher, target: Target, profile: ClusterProfile, source_shards: int) -> None:
+    """Commit the settings of `profile` that the cluster has never changed. Raises AzimuthError."""
+    wanted = profile.settings_with(*PARAMETERS, NETWORK_ALLOW)
+    if profile.key_provider and profile.key_provider == launcher.config.encryption:
+        wanted |= profile.settings_with(STORE_PREFIX)  # a rotation of the shared key must reach these stores
+    if not wanted or launcher.config.durability == "async":
+        return
+    with launcher.admin() as admin:
+        nodes = NodeSettings(launcher, admin)
+        nodes.survey()
+    wanted = {name: value for name, value in wanted.items() if name not in nodes.newest().changes}
+    limit = wanted.get(PARAMETER_PREFIX + MAXMEMORY, "")
+    try:
+        is_limited = limit.isdecimal() and len(launcher.topology.shards) < source_shards
+        if is_limited and 0 < int(limit) < target.largest_shard_bytes():
+            raise ConfigError(f"with fewer shards, the data exceed the backup's maxmemory of {limit} bytes")
+        change_settings(launcher, lambda values: wanted)
+    except ConfigError as error:
+        raise RestoreFailed(f"{error}; `--without parameters` restores the data with the defaults") from None
