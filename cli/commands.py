@@ -19,6 +19,7 @@ PLACES: Final = {  # "module:attribute"; for a group, the last module that adds 
     "az": "cluster.operations:az",
     "bench": "testing.bench:bench",
     "certs": "security.certs:certs",
+    "changes": "changes.feed:changes",
     "chaos": "testing.scenario_run:chaos",
     "check": "cluster.check:check",
     "commands": "allowed_commands:commands_group",
@@ -92,6 +93,9 @@ SECTIONS: Final = {
         "snapshot": "Save all data under a name, and restore them into a new cluster.",
         "replication": "Follow a running Redis, Valkey or Azimuth, and take over from it without losing a "
         "write.",
+    },
+    "Follow and undo changes": {
+        "changes": "Print each committed change once, from now or from an earlier time.",
     },
     "Secure": {
         "user": "Manage users, their passwords and their rights.",

@@ -77,6 +77,7 @@ POLICIES: Final[Mapping[str, Policy]] = {
             "kustomize": "run it where tls/ca.key is, then update the Secret",
         },
     ),
+    "changes": Policy(WORKS, is_audited=False),
     "chaos": Policy(OFFLINE, is_audited=False),
     "check": Policy(WORKS, is_audited=False),
     "commands allow": Policy(WORKS),

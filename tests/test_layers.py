@@ -20,7 +20,16 @@ IO = tuple(f"cluster.{folder.replace('/', '.')}" for folder in IO_FOLDERS)
 ADMIN_MESSAGES = "cluster.runtime.pb.admin_pb2"  # generated data classes, without gRPC
 NEUTRAL = tuple(
     f"cluster.{name}"
-    for name in ("types", "errors", "strict_toml", "ticks", "lua_files", "version", "previous_release")
+    for name in (
+        "types",
+        "errors",
+        "strict_toml",
+        "ticks",
+        "lua_files",
+        "proof_keys",
+        "version",
+        "previous_release",
+    )
 )
 
 

@@ -85,7 +85,7 @@ class _Cut(NamedTuple):
 
 def plan_restore(catalog: Catalog, time_ms: int) -> RestorePlan:
     """Plan the restore of the cluster's data at `time_ms`. Raises NotRestorable or ArchiveDamaged."""
-    found = {shard: _find_cut(catalog, shard, time_ms) for shard in catalog.shards}
+    found = {shard: find_cut(catalog, shard, time_ms) for shard in catalog.shards}
     cuts = {shard: cut for shard, cut in found.items() if cut is not None}
     slots: dict[tuple[ShardId, Offset], list[SlotRange]] = {}
     for first, following in pairwise(_bounds(catalog, cuts)):
@@ -138,13 +138,13 @@ def _are_of_one_copy(catalog: Catalog, cuts: Sequence[_Cut]) -> bool:
 def plan_shard_replay(catalog: Catalog, shard: ShardId, time_ms: int) -> Replay:
     """Plan the replay of one shard up to `time_ms`, without choosing slots. Raises NotRestorable or
     ArchiveDamaged."""
-    cut = _find_cut(catalog, shard, time_ms) if shard in catalog.shards else None
+    cut = find_cut(catalog, shard, time_ms) if shard in catalog.shards else None
     if cut is None or (base := cut.generation.base_for(cut.point.offset)) is None:
         raise NotRestorable(f"the store lacks a base snapshot or a part of the log of shard {shard}")
     return Replay(shard, base, cut.point.offset, ())
 
 
-def _find_cut(catalog: Catalog, shard: ShardId, time_ms: int) -> _Cut | None:
+def find_cut(catalog: Catalog, shard: ShardId, time_ms: int) -> _Cut | None:
     """Return the position of `shard` at `time_ms`, or None if it cannot be restored.
 
     A clock that was far ahead makes a failover look like a long outage. So a position whose mark is close to
@@ -292,7 +292,7 @@ def restorable_ranges(catalog: Catalog, step_ms: int = 1000) -> list[tuple[int, 
         return any(replay.shard not in plan.idle_shards for replay in plan.replays)
 
     def slot_versions(step: int) -> list[int | None]:
-        cuts = [_find_cut(catalog, shard, step * step_ms) for shard in catalog.shards]
+        cuts = [find_cut(catalog, shard, step * step_ms) for shard in catalog.shards]
         return [None if cut is None else cut.point.slots_version for cut in cuts]
 
     def search(first: int, last: int) -> Iterator[tuple[int, int]]:

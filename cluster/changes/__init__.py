@@ -4,9 +4,9 @@ One reader outside the nodes merges the shards' logs. Read the files in this ord
 
 1. What is read: logs.py defines a position in a shard's log, and the interface to the nodes' logs.
    archived_logs.py reads the same from the log archive.
-2. What comes out: events.py has a change and its JSON form, and tokens.py the position of a whole feed.
+2. What comes out: events.py has a change, and tokens.py the position of a whole feed.
 3. How: decoder.py turns one shard's effects into changes, with the patterns of key_filter.py. merger.py
-   orders the shards across slot moves. reader.py chooses the source of each shard, and finds a time.
+   orders the shards across slot moves. cuts.py finds a time, and reader.py chooses each shard's source.
 
 These files are pure. commands/ connects them to real nodes and stores.
 

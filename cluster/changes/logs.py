@@ -37,12 +37,25 @@ class LogStart(NamedTuple):
     database: int = 0  # the one that the last SELECT before `point` has chosen
     time_ms: int = 0  # a time by which all earlier effects were executed; 0 if it is not known
 
+    @property
+    def is_beginning(self) -> bool:
+        """Whether no change precedes it. The data with which a restored cluster begins are entry 1."""
+        return self.point.index <= 1
+
+
+class Cut(NamedTuple):
+    """A shard's place at some time. The state in `start` is that at `offset`, which may follow its point."""
+
+    start: LogStart
+    offset: Offset
+
 
 class LiveLogs(Protocol):
     """The logs on a cluster's running nodes.
 
     No method blocks. One that returns None has sent a request, and is called again with the same arguments
-    until it has the answer. Lost connections and failovers only delay an answer.
+    until it has the answer. Lost connections and failovers only delay an answer. A request for a shard that
+    the cluster has removed raises LogPositionGone, and one for a shard that is not known yet waits.
     """
 
     def shards(self) -> Sequence[ShardId]:

@@ -12,7 +12,7 @@
 
 The demo fails if an acknowledged write is missing, a write was applied twice, a refused write is present, a
 replica differs, or a zone does not catch up in time. Its processes and files are always removed, also after
-Ctrl-C. In a given cluster it writes keys that expire (control/proof_keys.py), and deletes them after a
+Ctrl-C. In a given cluster it writes keys that expire (cluster/proof_keys.py), and deletes them after a
 successful check.
 
 Left out: ordering between clients, and faults other than SIGKILL. The simulator covers both.
@@ -40,7 +40,6 @@ from azimuth.cluster.control.local.up import (
     down,
     up,
 )
-from azimuth.cluster.control.proof_keys import VERIFIABLE_S
 from azimuth.cluster.control.slowness import slowness
 from azimuth.cluster.errors import AzimuthError
 from azimuth.cluster.live.clients.client_processes import ClientProcesses
@@ -57,6 +56,7 @@ from azimuth.cluster.operations.cluster_status import (
 )
 from azimuth.cluster.operations.node_status import NodeStatus
 from azimuth.cluster.operations.waiting import Waiter
+from azimuth.cluster.proof_keys import VERIFIABLE_S
 from azimuth.cluster.runtime.pb import admin_pb2
 from azimuth.cluster.system.security.pem import redis_py_options
 from azimuth.cluster.system.security.tls import AUTHORITY

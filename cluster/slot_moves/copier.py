@@ -16,6 +16,7 @@ from azimuth.cluster.rdb.payload import has_expiring_fields
 from azimuth.cluster.shard.routing.slots import keys_in
 from azimuth.cluster.slot_moves import requests
 from azimuth.cluster.slot_moves.context import KeySnapshot, MoveFailed, SlotsHost, Steps
+from azimuth.cluster.slot_moves.effects import logged_at_source
 from azimuth.cluster.slot_moves.engine_link import EngineLink, errors_in
 from azimuth.cluster.slot_moves.messages import Command
 from azimuth.cluster.slot_moves.reads import WINDOW_BYTES_MAX, WindowLimit
@@ -202,7 +203,7 @@ class Copier:
             self.writes.mark_copied(some)
             sizes = yield from self.measure(some)
             if absent := [key for key in some if key not in sizes]:
-                yield from self._write([(b"UNLINK", key) for key in absent])
+                yield from self._write([logged_at_source(b"UNLINK", key) for key in absent])
             # The engine reads a short pipeline at once, so no write comes between its offsets.
             larger = {key: sizes.pop(key) for key in some if follows and sizes.get(key, 0) >= FOLLOWED_BYTES}
             for batch in batches_of(sizes):
@@ -237,7 +238,7 @@ class Copier:
         commands: list[Command] = []
         for key, use, payload, expires_ms in zip(keys, uses, payloads, times, strict=True):
             if payload is None or expires_ms == ABSENT:
-                commands.append((b"UNLINK", key))
+                commands.append(logged_at_source(b"UNLINK", key))
                 continue
             if len(payload) > SNAPSHOT_BYTES and self._maybe_defer(key, len(payload)):
                 continue

@@ -1,6 +1,6 @@
 """The kinds of effects that slot moves tell apart, and the marker of a move's own writes."""
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 
 from azimuth.cluster.types import MARK_PREFIX
@@ -10,6 +10,27 @@ FLUSHING: Final = frozenset({b"FLUSHALL", b"FLUSHDB", b"SWAPDB"})
 WITHOUT_KEYS: Final = frozenset(b"EXEC FUNCTION MULTI PING PUBLISH REPLCONF SELECT SPUBLISH".split())
 # Begins the transaction of each piece. Clients cannot publish on this channel.
 PIECE_MARKER: Final = (b"SPUBLISH", f"{MARK_PREFIX}slot-move".encode(), b"")
+_WRITING_FIRST_KEY: Final = frozenset(
+    b"BITOP GEOSEARCHSTORE SDIFFSTORE SINTERSTORE SUNIONSTORE ZDIFFSTORE ZINTERSTORE ZRANGESTORE "
+    b"ZUNIONSTORE".split()
+)
+_WRITING_LAST_KEY: Final = frozenset(b"GEORADIUS GEORADIUSBYMEMBER SORT".split())
+
+
+def written_keys(name: bytes, keys: Sequence[bytes]) -> Sequence[bytes]:
+    """Return those of the `keys` of the command `name` that it may change."""
+    return keys[:1] if name in _WRITING_FIRST_KEY else keys[-1:] if name in _WRITING_LAST_KEY else keys
+
+
+def logged_at_source(*deletion: bytes) -> tuple[bytes, ...]:
+    """Return an UNLINK or HDEL for a piece, marked as one that the source's log has too. The mark is the last
+    argument, repeated, which an expiry never has. The change feed shows the target's other deletions."""
+    return (*deletion, deletion[-1])
+
+
+def is_logged_at_source(effect: Sequence[bytes]) -> bool:
+    """Return whether an UNLINK or HDEL of arriving keys has the mark of `logged_at_source`."""
+    return len(effect) > 2 + (effect[0] == b"HDEL") and effect[-1] == effect[-2]
 
 
 def outside_pieces(effects: Iterable[list[bytes]]) -> Iterator[list[bytes]]:

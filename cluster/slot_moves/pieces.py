@@ -7,6 +7,7 @@ memory or its disk. The last piece *seals* the copy: flushes then wait until the
 
 from collections import deque
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import Any, Final, NamedTuple
 
 import hiredis
@@ -34,6 +35,7 @@ from azimuth.cluster.slot_moves.reads import summaries
 from azimuth.cluster.types import NodeId
 
 MEMORY_FACTOR: Final = 3  # a piece is in the engine as input, as data and as effects
+SOON_MS: Final = 60_000  # a piece is executed within this time
 _INFO: Final = (b"INFO", b"memory", b"stats")
 
 
@@ -156,6 +158,7 @@ class Pieces:
         self._check_keys(piece.writes)
         self._has_expiry = self._has_expiry or any(map(_sets_expiry, piece.writes))
         host.expect_work(piece.memory_bytes)
+        piece = replace(piece, writes=with_logged_expiries(piece.writes, host.wall_ms() + SOON_MS))
         writes = engine_commands(piece.writes)
         self._running.append(_Running(self._next, piece, self._engine.send([*writes, *piece.reads, _INFO])))
         del self._waiting[self._next]
@@ -228,6 +231,18 @@ def engine_commands(writes: Sequence[Command]) -> list[Command]:
     if restores_staged(writes):
         return restore_commands(*writes[0][1:])
     return [(b"MULTI",), PIECE_MARKER, *with_appends(writes), (b"EXEC",)] if writes else []
+
+
+def with_logged_expiries(writes: Sequence[Command], soon_ms: int) -> tuple[Command, ...]:
+    """Return `writes` with a separate PEXPIREAT for each restored key that expires before `soon_ms`. A
+    RESTORE whose time has passed logs nothing, so the change feed would miss that the key has expired."""
+    commands: list[Command] = []
+    for command in writes:
+        if command[0] == b"RESTORE" and command[2] != b"0" and int(command[2]) < soon_ms:
+            commands += (*command[:2], b"0", *command[3:]), (b"PEXPIREAT", *command[1:3])
+        else:
+            commands.append(command)
+    return tuple(commands)
 
 
 def _sets_expiry(command: Command) -> bool:

@@ -20,7 +20,13 @@ from azimuth.cluster.shard.rewrites import REWRITES
 from azimuth.cluster.shard.routing.slots import key_slot
 from azimuth.cluster.shard.stream import commands_in
 from azimuth.cluster.slot_moves.context import MoveFailed, SlotsHost, Steps
-from azimuth.cluster.slot_moves.effects import DELETING, FLUSHING, WITHOUT_KEYS
+from azimuth.cluster.slot_moves.effects import (
+    DELETING,
+    FLUSHING,
+    WITHOUT_KEYS,
+    logged_at_source,
+    written_keys,
+)
 from azimuth.cluster.slot_moves.messages import Command
 from azimuth.cluster.slot_moves.requests import memory_of
 from azimuth.cluster.types import Offset, Slot
@@ -32,11 +38,6 @@ FOLLOWED_MAX: Final = 1_000  # besides the keys from snapshots; each lengthens t
 _REPLACING: Final = frozenset(b"SET SETEX PSETEX MSETEX GETEX RESTORE SORT".split())
 _MOVING_ELEMENTS: Final = frozenset({b"LMOVE", b"RPOPLPUSH"})
 _SETTING_EXPIRY: Final = frozenset({b"PEXPIREAT", b"PERSIST"})
-_WRITING_FIRST_KEY: Final = frozenset(
-    b"BITOP GEOSEARCHSTORE SDIFFSTORE SINTERSTORE SUNIONSTORE ZDIFFSTORE ZINTERSTORE ZRANGESTORE "
-    b"ZUNIONSTORE".split()
-)
-_WRITING_LAST_KEY: Final = frozenset(b"GEORADIUS GEORADIUSBYMEMBER SORT".split())
 _FIELDS_AT_TWO: Final = {
     b"HDEL": 1,
     b"HINCRBY": 2,
@@ -45,11 +46,6 @@ _FIELDS_AT_TWO: Final = {
     b"HSETNX": 2,
 }  # with their distance
 _FIELDS_AFTER_KEYWORD: Final = {b"HGETDEL": 1, b"HPERSIST": 1, b"HPEXPIREAT": 1, b"HSETEX": 2}
-
-
-def _written_keys(name: bytes, keys: Sequence[bytes]) -> Sequence[bytes]:
-    """Return those of the `keys` of the command `name` that it may change."""
-    return keys[:1] if name in _WRITING_FIRST_KEY else keys[-1:] if name in _WRITING_LAST_KEY else keys
 
 
 class Writes:
@@ -135,7 +131,7 @@ class Writes:
         if name in FLUSHING:
             raise MoveFailed("a client has flushed the shard meanwhile", is_temporary=True)
         keys = self._host.keys_of(effect)
-        written = effect[1:] if keys is None else _written_keys(name, keys)
+        written = effect[1:] if keys is None else written_keys(name, keys)
         if not (moving := [key for key in written if key_slot(key) in self._slots]):
             return
         if self._postponed is not None and not self.followed.keys().isdisjoint(moving):
@@ -149,7 +145,8 @@ class Writes:
         if keys is None or name in _REPLACING or self.followed.keys().isdisjoint(moving):
             self.mark_dirty(moving)
         elif name in (b"DEL", b"UNLINK"):
-            self.forwarded.append((b"UNLINK", *moving))  # the copy of a followed key would not expire
+            # The copy of a followed key would not expire.
+            self.forwarded.append(logged_at_source(b"UNLINK", *moving))
             self.mark_dirty(moving)
         elif len(keys) == 1:
             self._on_followed_key(name, effect, keys[0])
@@ -167,7 +164,8 @@ class Writes:
             self.dirty_fields.setdefault(key, {}).update(dict.fromkeys(fields))
         elif not self.followed[key]:
             rewrite = REWRITES.get(name.lower())
-            self.forwarded.append(tuple(rewrite(effect) if rewrite else effect))
+            words = rewrite(effect) if rewrite else effect
+            self.forwarded.append(logged_at_source(*words) if name == b"HDEL" else tuple(words))
         elif name in _FIELDS_AT_TWO:
             self.dirty_fields.setdefault(key, {}).update(dict.fromkeys(effect[2 :: _FIELDS_AT_TWO[name]]))
         else:

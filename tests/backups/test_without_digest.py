@@ -11,7 +11,7 @@ from azimuth.cluster.backups.commands.restore.new_cluster import Source
 from azimuth.cluster.backups.commands.verify import verify_set
 from azimuth.cluster.backups.commands.without_proof_keys import without_proof_keys
 from azimuth.cluster.control.local.launcher import Launcher
-from azimuth.cluster.control.proof_keys import PREFIX, TTL_S, with_checksum
+from azimuth.cluster.proof_keys import PREFIX, TTL_S, with_checksum
 from azimuth.cluster.shard.snapshot.manifest import NO_DIGEST
 from tests.backups.restore.seeding import options, seed
 from tests.backups.sample_snapshots import make_set, rewritten, write_piece

@@ -11,7 +11,7 @@ from azimuth.cluster.backups.commands.data_files import DataFile, encrypted, mak
 from azimuth.cluster.backups.commands.rdb_records import Reader
 from azimuth.cluster.backups.commands.scratch_engine import loaded
 from azimuth.cluster.backups.commands.without_proof_keys import without_proof_keys
-from azimuth.cluster.control.proof_keys import PREFIX, TTL_S, with_checksum
+from azimuth.cluster.proof_keys import PREFIX, TTL_S, with_checksum
 from azimuth.cluster.system.valkey.binary import find_engine
 from tests.backups.sample_snapshots import write_piece
 from tests.backups.stock_server import Valkey, fill_with_everything

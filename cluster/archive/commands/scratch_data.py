@@ -11,9 +11,9 @@ from azimuth.cluster.az.topology import SlotRange
 from azimuth.cluster.backups.commands.data_files import DataFile
 from azimuth.cluster.backups.commands.restore.shard_link import ask_raw
 from azimuth.cluster.backups.commands.scratch_engine import Scratch
-from azimuth.cluster.control.proof_keys import PREFIX, is_proof_key
 from azimuth.cluster.errors import ConfigError, EngineError
 from azimuth.cluster.lua_files import load_lua
+from azimuth.cluster.proof_keys import PREFIX, is_proof_key
 from azimuth.cluster.runtime.valkey.module_digest import combined, digest_commands
 from azimuth.cluster.runtime.valkey.negative_zero import normalize_as_on_load
 from azimuth.cluster.runtime.valkey.rdb_transfer import receive_dump

@@ -16,30 +16,31 @@ _TIME: Final = re.compile(
 )
 
 
-def parse_time(text: str) -> int | None:
-    """Convert an ISO 8601 time to Unix milliseconds. Returns None for `latest`.
+def parse_time(text: str, option: str = "--to-time", other_values: str = LATEST) -> int | None:
+    """Convert an ISO 8601 time to Unix milliseconds. Returns None for `latest`, unless the `option` takes
+    `other_values` instead.
 
     A space may replace the `T`. Raises ConfigError for any other text. A time without a zone is refused,
     because a guess that is wrong by hours would restore the wrong data without any sign of it.
     """
     cleaned = text.strip().upper()
-    if cleaned == LATEST.upper():
+    if cleaned == LATEST.upper() and other_values == LATEST:
         return None
     found = _TIME.fullmatch(cleaned)
     if found is None:
-        raise ConfigError(f"--to-time {shown(text)}: must be a time such as {EXAMPLE}, or {LATEST}")
+        raise ConfigError(f"{option} {shown(text)}: must be a time such as {EXAMPLE}, or {other_values}")
     day, clock, utc, offset = found.groups()
     try:
         time = datetime.fromisoformat(f"{day}T{clock}{offset or 'Z'}")
         local = time.replace(tzinfo=None).astimezone()
         time.astimezone(UTC)
     except (ValueError, OverflowError) as error:
-        raise ConfigError(f"--to-time {shown(text)}: {error}") from None
+        raise ConfigError(f"{option} {shown(text)}: {error}") from None
     if not utc and not offset:
         choices = f"{day}T{clock}Z for UTC"
         if local.utcoffset():
             choices += f", or {local.isoformat()} for this machine's time"
-        raise ConfigError(f"--to-time {shown(text)}: has no time zone; write {choices}")
+        raise ConfigError(f"{option} {shown(text)}: has no time zone; write {choices}")
     return (time - _EPOCH) // _MILLISECOND
 
 

@@ -1,4 +1,4 @@
-"""Removes the keys of the console's proof and of the demo (control/proof_keys.py) from a shard's data file.
+"""Removes the keys of the console's proof and of the demo (cluster/proof_keys.py) from a shard's data file.
 
 A key is removed only if it has a proof key's name and an expiry. All other records are copied byte for byte.
 A file without such keys is not parsed or rewritten.
@@ -23,8 +23,8 @@ from azimuth.cluster.backups.commands.data_files import DataFile, writer
 from azimuth.cluster.backups.commands.rdb_records import Reader, Unknown
 from azimuth.cluster.backups.commands.scratch_engine import loaded
 from azimuth.cluster.backups.commands.store import open_new
-from azimuth.cluster.control.proof_keys import PREFIX, is_proof_key
 from azimuth.cluster.errors import AzimuthError
+from azimuth.cluster.proof_keys import PREFIX, is_proof_key
 from azimuth.cluster.runtime.valkey.rdb_transfer import RDB_END
 from azimuth.cluster.runtime.valkey.rdb_version import CHECKSUM_BYTES
 from azimuth.cluster.shard.snapshot.manifest import Snapshot

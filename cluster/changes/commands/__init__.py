@@ -1,4 +1,5 @@
 """The change feed with real nodes and stores.
 
-feed.py   opens a reader for a cluster's directory, and waits for its batches
+json_lines.py  formats changes
+feed.py        opens a reader for a cluster's directory, and waits for its batches
 """

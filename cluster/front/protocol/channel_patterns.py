@@ -23,7 +23,7 @@ def matches(pattern: bytes, channel: bytes) -> bool:
         return pattern == channel
     if not channel.startswith(prefix) or len(channel) > CHANNEL_BYTES_MAX:
         return False
-    return re.fullmatch(_as_regex(pattern), channel, re.S) is not None
+    return re.fullmatch(as_regex(pattern), channel, re.S) is not None
 
 
 def can_match_exactly(pattern: bytes, channel: bytes) -> bool:
@@ -48,7 +48,7 @@ def literal_prefix(pattern: bytes) -> bytes:
     return found[0]
 
 
-def _as_regex(pattern: bytes) -> bytes:
+def as_regex(pattern: bytes) -> bytes:
     """Translate a pattern. Each part between two stars takes its first match, which avoids backtracking."""
     parts = [b""]
     for token in _TOKEN.finditer(pattern):

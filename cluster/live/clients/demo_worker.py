@@ -3,7 +3,7 @@
 The job is one line of JSON on stdin: `{"run": "5d41", "worker": 0, "addresses": [[host, port], …], "shards":
 {"0001": [[0, 5460]], …}, "log": FILE, "pause_ms": 4, "client_options": {"ssl": true, …}}`. The process works
 until stdin closes, so it ends with its parent. Four times a second it prints a line `{"acked": n, "in_doubt":
-n, "refused": n}`. With `"proof_keys": true`, the job writes keys that expire (control/proof_keys.py), for a
+n, "refused": n}`. With `"proof_keys": true`, the job writes keys that expire (cluster/proof_keys.py), for a
 cluster that outlives the run.
 
 Each shard has its own thread and client, so a shard without a primary blocks no other shard and the write gap
@@ -29,10 +29,10 @@ from typing import IO, Any, Protocol
 import msgpack
 import redis
 
-from azimuth.cluster.control.proof_keys import PREFIX, TTL_S, with_checksum
 from azimuth.cluster.live.clients.demo_check import Kind, Op, Outcome, geo_score
 from azimuth.cluster.live.clients.redis_py import classify, connect
 from azimuth.cluster.lua_files import LuaTemplate
+from azimuth.cluster.proof_keys import PREFIX, TTL_S, with_checksum
 from azimuth.cluster.types import SLOT_COUNT
 
 REPORT_INTERVAL_S = 0.25

@@ -13,8 +13,8 @@ import time
 from collections.abc import Sequence
 from typing import Any, Final
 
-from azimuth.cluster.control.proof_keys import is_proof_key
 from azimuth.cluster.errors import AzimuthError, ConfigError
+from azimuth.cluster.proof_keys import is_proof_key
 from azimuth.cluster.service.console.connection import Bulk, Connection, ErrorReply, Limits, Reply
 from azimuth.cluster.service.console.database import Database, LoginRequired, as_array, as_bulk, checked
 from azimuth.cluster.service.console.text import glob_of, shown, whole_characters

@@ -13,7 +13,7 @@ finished round, verifies it and removes its keys. If the shard is unavailable, t
 writer keeps trying. A write in doubt may take effect late, so the keys of such a round are removed again
 later.
 
-All keys expire (control/proof_keys.py). A write whose key may have expired or been evicted before it was read
+All keys expire (cluster/proof_keys.py). A write whose key may have expired or been evicted before it was read
 back counts as `unverified`, neither as lost nor as checked. A refused login or a missing permission is
 reported as `denied`, and is no write gap.
 
@@ -37,13 +37,13 @@ import redis
 from redis.backoff import NoBackoff
 from redis.retry import Retry
 
-from azimuth.cluster.control.proof_keys import VERIFIABLE_S
 from azimuth.cluster.live.clients.demo_check import Kind, Op, Outcome, Verdict, check
 from azimuth.cluster.live.clients.demo_worker import ShardWriter
 from azimuth.cluster.live.clients.oplog import now_us
 from azimuth.cluster.live.clients.redis_py import connect
 from azimuth.cluster.live.demo import READ_BATCH, read_batch
 from azimuth.cluster.live.harness.result import percentile
+from azimuth.cluster.proof_keys import VERIFIABLE_S
 
 REPORT_S: Final = 0.5
 ROUND_PAUSES: Final = 120  # length of a round, in pauses between writes

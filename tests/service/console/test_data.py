@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 import redis
 
-from azimuth.cluster.control.proof_keys import PREFIX, with_checksum
 from azimuth.cluster.errors import AzimuthError, ConfigError
+from azimuth.cluster.proof_keys import PREFIX, with_checksum
 from azimuth.cluster.service.console import command_line
 from azimuth.cluster.service.console.command_line import CommandLine, Result
 from azimuth.cluster.service.console.data_requests import slow_log

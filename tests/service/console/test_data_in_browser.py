@@ -12,7 +12,7 @@ import pytest
 import redis
 from playwright.sync_api import Page, expect
 
-from azimuth.cluster.control.proof_keys import PREFIX
+from azimuth.cluster.proof_keys import PREFIX
 from tests.service.console.browser import chromium, count, in_browser, opened
 from tests.service.console.live_console import client_of, command, expect_done, make_cluster, served
 from tests.service.console.page_checks import HOSTILE, check_layout

@@ -12,9 +12,9 @@ from typing import IO, Any
 import pytest
 import redis
 
-from azimuth.cluster.control.proof_keys import PREFIX, TTL_S, VERIFIABLE_S, is_proof_key
 from azimuth.cluster.live.bench.baselines import free_ports
 from azimuth.cluster.live.clients.demo_check import Op, Outcome
+from azimuth.cluster.proof_keys import PREFIX, TTL_S, VERIFIABLE_S, is_proof_key
 from azimuth.cluster.service.console import proof_worker
 from azimuth.cluster.service.console.proof import Proof
 from azimuth.cluster.service.console.proof_worker import Round, Tally

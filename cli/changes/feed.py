@@ -1,0 +1,82 @@
+"""`azimuth changes`."""
+
+import sys
+from pathlib import Path
+from typing import Any, Final
+
+import click
+
+from azimuth.cli.changes.options import key_filter_of, login_options, now_ms, parse_start, parse_until
+from azimuth.cli.changes.printing import print_for_terminal, print_lines, print_summary
+from azimuth.cli.options import dir_option
+from azimuth.cli.snapshot.restore import read_login
+from azimuth.cluster.changes.commands.feed import Feed
+from azimuth.cluster.changes.reader import NOW, FeedGone
+from azimuth.cluster.control.local.launcher import Launcher
+
+SUMMARY_MS: Final = 3_600_000
+
+
+@click.command()
+@click.option(
+    "--keys", "patterns", multiple=True, metavar="PATTERN", help="Only keys that match. Repeatable."
+)
+@click.option("--key", "names", multiple=True, metavar="KEY", help="Only this key. Repeatable.")
+@click.option("--from", "start_text", metavar="now|TIME|TOKEN", help="Where to begin.  [default: now]")
+@click.option("--until", "until_text", metavar="now|TIME", help="Where to end, instead of following.")
+@click.option(
+    "--summary", is_flag=True, help="Count the changes by minute and command; by default, of the last hour."
+)
+@click.option("--json", "as_json", is_flag=True, help="Print JSON lines also on a terminal.")
+@login_options
+@dir_option
+def changes(
+    patterns: tuple[str, ...],
+    names: tuple[str, ...],
+    start_text: str | None,
+    until_text: str | None,
+    summary: bool,
+    as_json: bool,
+    user: str | None,
+    password_file: Any,
+    directory: Path,
+) -> None:
+    """Print each committed change once, from now or from an earlier time.
+
+    The changes of a key come in commit order, also through failovers and while slots move. A pipe gets JSON
+    lines, and after each batch a line with a token, from which --from continues exactly.
+
+    The nodes' logs reach back at least 64 MB for each shard, and the log archive as many days as it keeps.
+    An earlier position is an error, which names the earliest time.
+
+    \b
+    Examples:
+        azimuth changes --keys 'order:*'
+        azimuth changes --key cart:42 --from 2027-01-05T10:00Z --until now
+        azimuth changes --summary
+    """
+    start = parse_start(start_text or "now")
+    until = parse_until(until_text or "now") if until_text is not None or summary else None
+    if isinstance(start, int) and isinstance(until, int) and until < start:
+        raise click.UsageError("--until is before --from")
+    if is_last_hour := summary and start_text is None:
+        start = min(until if isinstance(until, int) else now_ms(), now_ms()) - SUMMARY_MS
+    elif start is NOW and isinstance(until, int) and until < now_ms():
+        raise click.UsageError("--until is in the past, so --from must name an earlier time")
+    as_json, login = as_json or not sys.stdout.isatty(), read_login(user, password_file)
+    with Feed(Launcher(directory), login, key_filter_of(patterns, names), start) as feed:
+        if summary:
+            try:
+                print_summary(feed, feed.batches(until), as_json=as_json)
+            except FeedGone as gone:
+                if not is_last_hour or gone.earliest_ms is None:
+                    raise
+                click.echo(
+                    "azimuth: the logs do not reach back an hour, so the summary begins later", err=True
+                )
+                feed.restart(gone.earliest_ms)
+                print_summary(feed, feed.batches(until), as_json=as_json)
+        elif as_json:
+            print_lines(feed, feed.batches(until))
+        else:
+            print_for_terminal(feed, feed.batches(until), follows=until is None)

@@ -1,0 +1,96 @@
+"""A change feed of the cluster in a directory, for callers that may block."""
+
+import time
+from collections.abc import Iterator
+from functools import partial
+from typing import Final, Self
+
+from azimuth.cluster.changes.commands.node_logs import Administrator, NodeLogs
+
+from azimuth.cluster.archive.commands.keys import open_keys
+from azimuth.cluster.archive.commands.store import RepositoryStore
+from azimuth.cluster.archive.commands.times import time_text
+from azimuth.cluster.backups.commands.known_stores import open_for_reading
+from azimuth.cluster.backups.commands.restore.shard_link import Login
+from azimuth.cluster.changes.archived_logs import ArchivedLogs
+from azimuth.cluster.changes.events import Change
+from azimuth.cluster.changes.key_filter import KeyFilter
+from azimuth.cluster.changes.reader import NOW, FeedGone, Now, Reader
+from azimuth.cluster.changes.tokens import Token
+from azimuth.cluster.control.local.launcher import Launcher
+from azimuth.cluster.control.settings import effective_config
+
+BATCH_INTERVAL_S: Final = 1.0
+WAIT_S: Final = 0.1  # how soon a retry or a new shard is noticed
+
+
+class Feed:
+    """A reader with its connections and its archive. It must be closed. Its methods raise AzimuthError."""
+
+    def __init__(
+        self,
+        launcher: Launcher,
+        login: Login | Administrator | None,
+        key_filter: KeyFilter,
+        start: Now | int | Token,
+    ) -> None:
+        self._cluster_id, self._filter = launcher.topology.cluster_id, key_filter
+        self._logs = NodeLogs(launcher, login)
+        try:
+            self._table = self._logs.command_table()
+            self._archive = _archive_of(launcher)
+            self.restart(start)
+        except BaseException:
+            self._logs.close()
+            raise
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._logs.close()
+
+    def restart(self, start: Now | int | Token) -> None:
+        """Replace `reader` with one that begins at `start`."""
+        self.reader = Reader(self._cluster_id, self._logs, self._archive, self._table, self._filter, start)
+
+    def batches(self, until: Now | int | None = None) -> Iterator[list[Change]]:
+        """Yield the reader's batches until it has finished. An empty one follows as soon as the start is
+        known, and after each second without changes. `until` is as for `stop_at`, or in the future."""
+        due_s, has_started = time.monotonic() + BATCH_INTERVAL_S, False
+        while until is not None or not self.reader.is_finished:
+            if until is not None and (until is NOW or until <= time.time() * 1000):
+                self.reader.stop_at(until)
+                until = None
+            changes = self._poll()
+            if starts := not has_started and self.reader.token() is not None:
+                has_started = True
+            if changes or starts or time.monotonic() >= due_s:
+                yield changes
+                due_s = time.monotonic() + BATCH_INTERVAL_S
+            elif self.reader.is_idle:
+                self._logs.wait(WAIT_S)
+
+    def _poll(self) -> list[Change]:
+        try:
+            return self.reader.poll()
+        except FeedGone as gone:
+            earliest_ms = gone.earliest_ms
+            start = "now" if earliest_ms is None else time_text(earliest_ms)
+            advice = (
+                "" if self._archive else ". `azimuth snapshot schedule --archive-days` keeps changes for days"
+            )
+            message = (
+                f"the changes from that position cannot be read ({gone}). The earliest is `--from {start}`"
+            )
+            raise FeedGone(message + advice, earliest_ms) from None
+
+
+def _archive_of(launcher: Launcher) -> ArchivedLogs | None:
+    """Return the cluster's archive, if it has one. Its store and key are used only when the nodes lack a
+    position."""
+    settings, cluster_id = effective_config(launcher).snapshots, launcher.topology.cluster_id
+    if not settings.archive_days:
+        return None
+    store = RepositoryStore(open_for_reading(launcher, settings.store_in(launcher.directory)))
+    return ArchivedLogs(store, cluster_id, partial(open_keys, store, cluster_id, launcher.config.encryption))
