@@ -31,6 +31,7 @@ nav:
       - use/determinism.md
       - use/modules.md
       - use/search.md
+      - use/changes.md
       - use/limits.md
       - use/scenarios.md
       - use/testing-your-app.md

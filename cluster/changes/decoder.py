@@ -221,11 +221,11 @@ class Decoder:
         try:
             spec = self._table.lookup(words)
         except Err:  # for example, its module is no longer loaded
-            return () if name.startswith(b"FT.") else words[1:2]
+            return () if name.startswith(b"FT.") else tuple(words[1:2])
         if spec.key_at == 1 and name != b"DELEX" and len(self._simple) < _NAMES_MAX:
             self._simple[words[0]] = name, REWRITES.get(name.lower())
         keys = spec.keys(words)
-        return list(dict.fromkeys(keys[1:] if name == b"COPY" else written_keys(name, keys)))
+        return tuple(dict.fromkeys(keys[1:] if name == b"COPY" else written_keys(name, keys)))
 
     def _remember_expiries(self, name: bytes, words: list[bytes]) -> None:
         """Update `expired` with an effect. A deletion that the source has logged too is not an expiry."""
