@@ -8,6 +8,7 @@
    written again, and the merger shows the rest when the slot has arrived.
 """
 
+import re
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, Final
@@ -31,6 +32,8 @@ from azimuth.cluster.types import SLOT_COUNT, Offset, ShardId
 PARSE_BYTES: Final = 256 << 10  # for one batch, unless a transaction is larger
 DELETING_KEYS: Final = frozenset({b"DEL", b"UNLINK"})
 _SELECT: Final = b"*2\r\n$6\r\nSELECT\r\n"
+# A command is logged as its client has spelled it.
+_ABOUT_DATABASES: Final = re.compile(rb"\*[123]\r\n\$[678]\r\n(?:SELECT|(?i:flush|swapdb))")
 # Clients' scripts are logged as their effects, so an EVAL always comes from a slot move.
 _NEVER_SHOWN: Final = WITHOUT_KEYS | {b"EVAL", b"SCRIPT"}
 _FOR_EACH_KEY: Final = {b"DEL": 1, b"UNLINK": 1, b"MSET": 2}  # with the number of arguments for a key
@@ -71,7 +74,6 @@ class Decoder:
         self._expiries_from: Position | None = None
         self._records = deque[SlotChange]()
         self._times = deque[TimePoint]()
-        self._may_skip = False  # the parts of the run that have none of the filter's needles
         self._shown, self._shown_ranges = frozenset[int](), tuple[SlotRange, ...]()
         self._arriving = slots_in(self.position.arriving)
         # By spelling: the name and the rewrite of each command that writes just its first argument.
@@ -93,9 +95,6 @@ class Decoder:
         self.run = run
         self._records = deque(it for it in run.records if it.record.version > self.position.slots_version)
         self._times = deque(it for it in run.times if it.offset >= self.position.offset)
-        if self._filter.needles is not None:
-            lowered = run.effects.lower()  # a command is logged as its client has spelled it
-            self._may_skip = b"\nflush" not in lowered and b"\nswapdb\r" not in lowered
         self._settle()
 
     @property
@@ -151,9 +150,11 @@ class Decoder:
         return changes
 
     def _can_skip(self, effects: bytes, start: int, end: int) -> bool:
-        if not self._may_skip or self._arriving:
+        """Return whether `effects[start:end]` certainly concern no key of the filter."""
+        needles = self._filter.needles
+        if needles is None or self._arriving or any(effects.find(it, start, end) >= 0 for it in needles):
             return False
-        return all(effects.find(it, start, end) < 0 for it in (*(self._filter.needles or ()), _SELECT))
+        return _ABOUT_DATABASES.search(effects, start, end) is None
 
     def _parse(self, effects: Iterable[list[bytes]]) -> list[Change]:
         """Return the changes of the first of `effects`, and move behind those."""
