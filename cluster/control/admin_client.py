@@ -29,6 +29,7 @@ import grpc
 from azimuth.cluster.az.topology import NodeSpec
 from azimuth.cluster.control.audit import metadata
 from azimuth.cluster.control.slowness import SystemClock, slowness
+from azimuth.cluster.errors import UnsupportedRelease
 from azimuth.cluster.operations.admin import CALL_ROUND_TRIPS, Admin, Unreachable
 from azimuth.cluster.runtime.delayed_start import delay_reason
 from azimuth.cluster.runtime.logs.audit import RECIPIENT
@@ -49,6 +50,7 @@ _CHANNEL_OPTIONS = (
     ),  # timeout of one attempt, including TLS; a refused connection fails at once
     ("grpc.max_reconnect_backoff_ms", 200),
     ("grpc.enable_http_proxy", 0),
+    ("grpc.max_receive_message_length", -1),  # a reply of `ReadLog` holds at least one whole log entry
     ("grpc.use_local_subchannel_pool", 1),
 )
 _make_stub: Any = admin_pb2_grpc.AdminStub  # generated code, not annotated
@@ -154,6 +156,17 @@ class AdminClient(Admin):
         request = admin_pb2.ScriptsAndIndexesRequest()
         reply: admin_pb2.ScriptsAndIndexesReply = self.call(node, "ScriptsAndIndexes", request, timeout_s)
         return reply
+
+    def read_log(self, node: NodeId, request: bytes, timeout_s: float) -> bytes:
+        """Send `node` a request of the change feed, and return the answer. Raises Unreachable, at once if the
+        node is down, or UnsupportedRelease if it has no change feed."""
+        message, limit_s = admin_pb2.ReadLogRequest(request=request), self._limit_s([node], timeout_s)
+        try:
+            options = {"timeout": limit_s, "metadata": self._metadata(node)}
+            return bytes(self._call(lambda: self._stub(node).ReadLog(message, **options)).answer)
+        except grpc.RpcError as error:
+            kind = UnsupportedRelease if _why(error) == "unimplemented" else Unreachable
+            raise kind(f"it does not answer on {self.addresses[node]} ({_why(error)})") from None
 
     def isolate(self, node: NodeId, azs: Sequence[str], timeout_s: float = 2.0) -> None:
         """Cut the links between `node` and the nodes in `azs`, and heal its other links. Raises

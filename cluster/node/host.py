@@ -6,6 +6,7 @@ from functools import partial
 from typing import Protocol
 
 from azimuth.cluster.az.topology import Topology
+from azimuth.cluster.changes.log_times import TimesFile
 from azimuth.cluster.engine.forks import DumpCheck, EngineForks
 from azimuth.cluster.engine.protocol import Engine, EngineEvents
 from azimuth.cluster.forwarder.caches.option import LostTracking
@@ -24,7 +25,7 @@ from azimuth.cluster.shard.snapshot.manifest import Snapshot
 from azimuth.cluster.shard.snapshot.store import Opened, SnapshotFiles
 from azimuth.cluster.types import Index, NodeId
 from azimuth.cluster.version import VERSION
-from azimuth.cluster.wal.format import Directory
+from azimuth.cluster.wal.format import Directory, File
 
 CLOCK_SKEW_MS_MAX = 2_000  # a larger offset between two members' wall clocks is a fault
 
@@ -199,6 +200,8 @@ class SnapshotSetup:
     check_copy: Callable[[Snapshot], DumpCheck] | None = None  # None: a sender's own check is trusted
     missing_log_bytes: MissingLogBytes | None = None  # None: the log is assumed to need no new segment
     key_decoder: KeyDecoder | None = None  # None: the snapshots are RDB files
+    read_database: Callable[[File], int] | None = None  # likewise (changes/log_database.py)
+    times_file: TimesFile | None = None  # None: a restart loses the times of the log
     is_log_incomplete: bool = False  # see cluster/raft/incomplete_log.py
     cut_end: LogPosition | None = None  # the last entry that an incomplete log may lack, if that is known
 

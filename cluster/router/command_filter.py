@@ -26,6 +26,7 @@ HOLDS_SHARED_STATE = False
 
 _NO_FOLLOWERS: Final = "a router has no replication stream, so connect to a node"
 _REFUSED: Final = {
+    "azimuth.log": _NO_FOLLOWERS,
     "psync": _NO_FOLLOWERS,
     "replconf": _NO_FOLLOWERS,
     "sentinel": "a router follows failovers itself, so connect to it as to a single Redis",

@@ -367,6 +367,14 @@ class AdminService(admin_pb2_grpc.AdminServicer):
         await self._admit(context)
         return await self._node_admin.WrittenKeys(request)
 
+    async def ReadLog(self, request: admin_pb2.ReadLogRequest, context: Context) -> admin_pb2.ReadLogReply:
+        await self._admit(context)
+        try:
+            answer: bytes = await _answer(partial(self._process.node.log_server.start, request.request), None)
+        except ValueError as error:
+            await context.abort(grpc.StatusCode.INVALID_ARGUMENT, str(error))
+        return admin_pb2.ReadLogReply(answer=answer)
+
     async def CancelMoves(
         self, request: admin_pb2.CancelMovesRequest, context: Context
     ) -> admin_pb2.CancelMovesReply:
@@ -439,7 +447,7 @@ class AdminService(admin_pb2_grpc.AdminServicer):
         return self._process.archive.answer(request)
 
 
-async def _answer[T](ask: Callable[[Callable[[T], None]], None], timeout_s: float) -> T:
+async def _answer[T](ask: Callable[[Callable[[T], None]], None], timeout_s: float | None) -> T:
     """Await the result of the callback-style function `ask`, which is called as `ask(on_result)`. Raises
     TimeoutError after `timeout_s`."""
     answer: asyncio.Future[T] = asyncio.get_running_loop().create_future()

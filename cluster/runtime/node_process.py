@@ -55,7 +55,7 @@ from azimuth.cluster.front.session.session import Session
 from azimuth.cluster.migration.process.admin import MigrationAdmin
 from azimuth.cluster.migration.process.links import SourceLinks
 from azimuth.cluster.node import Node, NodeSettings, SnapshotSetup
-from azimuth.cluster.node.data_directory.files import SNAPSHOTS_NAME
+from azimuth.cluster.node.data_directory.files import LOG_TIMES_NAME, SNAPSHOTS_NAME
 from azimuth.cluster.node.native_handoff import enable_handoff
 from azimuth.cluster.node.shutdown import leave
 from azimuth.cluster.raft.messages import Entry, HardState
@@ -113,6 +113,7 @@ from azimuth.cluster.runtime.storage.shard_history import HistoryFiles
 from azimuth.cluster.runtime.storage.snapshot_files import SnapshotWorker
 from azimuth.cluster.runtime.storage.snapshot_io import ProcessSnapshots
 from azimuth.cluster.runtime.storage.timeout_marker import wait_for_earlier_leases
+from azimuth.cluster.runtime.storage.times_file import TimesFileWriter
 from azimuth.cluster.runtime.storage.wal_thread import Wal
 from azimuth.cluster.runtime.valkey.engine import ValkeyEngine
 from azimuth.cluster.runtime.valkey.forks import ValkeyForks
@@ -368,6 +369,7 @@ class NodeProcess:
             self._accept_inline = partial(io.accept_for, native_path)
             return native_path
 
+        self._times_file = TimesFileWriter(self.data / LOG_TIMES_NAME)
         self.node = Node(
             node_id=node_id,
             topology=self.topology,
@@ -405,6 +407,7 @@ class NodeProcess:
                 forks=self.snapshots.forks,
                 check_copy=self.snapshots.check_copy,
                 missing_log_bytes=self.wal.missing_bytes,
+                times_file=self._times_file,
                 is_log_incomplete=opened.is_log_incomplete,
                 cut_end=self.wal.writer.recovered.cut_end,
             ),
@@ -714,6 +717,8 @@ class NodeProcess:
             for engine in (self.engine, self.snapshots.engine if self._node_created else None):
                 if engine is not None:
                     engine.kill()
+            if self._node_created:
+                self._times_file.close()
 
     def problems(self) -> list[str]:
         """Describe what is broken on this node, one phrase for each cause."""

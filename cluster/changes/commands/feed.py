@@ -5,14 +5,13 @@ from collections.abc import Iterator
 from functools import partial
 from typing import Final, Self
 
-from azimuth.cluster.changes.commands.node_logs import Administrator, NodeLogs
-
 from azimuth.cluster.archive.commands.keys import open_keys
 from azimuth.cluster.archive.commands.store import RepositoryStore
 from azimuth.cluster.archive.commands.times import time_text
 from azimuth.cluster.backups.commands.known_stores import open_for_reading
 from azimuth.cluster.backups.commands.restore.shard_link import Login
 from azimuth.cluster.changes.archived_logs import ArchivedLogs
+from azimuth.cluster.changes.commands.node_logs import Administrator, NodeLogs
 from azimuth.cluster.changes.events import Change
 from azimuth.cluster.changes.key_filter import KeyFilter
 from azimuth.cluster.changes.reader import NOW, FeedGone, Now, Reader
@@ -52,6 +51,7 @@ class Feed:
 
     def restart(self, start: Now | int | Token) -> None:
         """Replace `reader` with one that begins at `start`."""
+        self._logs.forget_calls()
         self.reader = Reader(self._cluster_id, self._logs, self._archive, self._table, self._filter, start)
 
     def batches(self, until: Now | int | None = None) -> Iterator[list[Change]]:

@@ -32,17 +32,18 @@ FOR_ROUTERS = frozenset({"azimuth.commands", "azimuth.read", "azimuth.routes"})
 SETTLEMENT = frozenset({"azimuth.session", "azimuth.settle"})  # see front/settlement/
 RESUMES = "azimuth.subscribe"  # see front/forwarding/message_batches.py; the engine checks the channels
 CHANGES = "azimuth.changes"  # see front/commands/changed_keys.py; it needs CLIENT TRACKING … BCAST
+LOG = "azimuth.log"  # see changes/log_server.py, which checks the permissions
 IN_RESP2_SUBSCRIBED = frozenset({"ping", "quit", "reset", RESUMES})  # allowed besides the pub/sub commands
 # Every user may run these, because they show no data but the caller's own. The engine's ACL does not know
 # them.
-NEED_NO_PERMISSION = FOR_ROUTERS | SETTLEMENT | {RESUMES, CHANGES, "sentinel"}
+NEED_NO_PERMISSION = FOR_ROUTERS | SETTLEMENT | {RESUMES, CHANGES, LOG, "sentinel"}
 NEVER_PAUSED = (
-    FOR_ROUTERS | {"azimuth.confirm", "azimuth.renew"} | {CHANGES, "client|unpause"}
+    FOR_ROUTERS | {"azimuth.confirm", "azimuth.renew"} | {CHANGES, LOG, "client|unpause"}
 )  # or no client could end the pause
 # Commands about the connection itself. A node answers them even if it forwards other commands to the leader.
 NEVER_FORWARDED = FOR_ROUTERS | FOR_TICKETS | SETTLEMENT | frozenset({
     "asking", "auth", "azimuth.client", "client|capa", "client|getname", "client|id", "client|info",
     "client|no-evict", "client|reply", "client|setinfo", "client|setname", "echo", "hello", "monitor", "ping",
     "psync", "quit", "readonly", "readwrite", "replconf", "reset", "select", "sentinel", "sync", RESUMES,
-    CHANGES,
+    CHANGES, LOG,
 })  # fmt: skip

@@ -516,6 +516,7 @@ class SharedServerState:
     search: SearchService | None = None
     settlement: Settlement | None = None  # None in a router
     changes: ChangeSource | None = None  # None in a router
+    serve_log: HostAnswer | None = None  # answers AZIMUTH.LOG; None in a router
     caches: CacheObserver | None = None
     # Is called with a session and its former record. Only a router has one.
     on_record_changed: Callable[[Any, ClientRecord], None] | None = None

@@ -102,6 +102,9 @@ class NodeCommands:
         if spec.name == command_sets.CHANGES:
             self._find_changes(command)
             return
+        if spec.name == command_sets.LOG and (serve_log := self._host.server_state.serve_log) is not None:
+            pipeline.ask_host(command, serve_log)
+            return
         if spec.name == "azimuth.confirm" and self._maybe_confirm_users(command):
             return
         if spec.name in command_sets.SETTLEMENT and self._maybe_start_settlement(command, spec):

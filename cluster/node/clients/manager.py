@@ -18,6 +18,7 @@ from azimuth.cluster.access.staleness import Staleness
 from azimuth.cluster.access.tickets.commands import TicketCommands
 from azimuth.cluster.access.tickets.service import Tickets
 from azimuth.cluster.az.topology import NodeSpec, Topology
+from azimuth.cluster.changes.log_server import LogServer
 from azimuth.cluster.engine.protocol import OpensLanes
 from azimuth.cluster.errors import ClusterDown, Err, Loading, Moved, ReadOnly, ReplyError
 from azimuth.cluster.forwarder.open_sessions import OpenSessions
@@ -145,6 +146,7 @@ class Clients(Part):
         router_leases: RouterLeases,
         search: SearchService,
         psync: PsyncServer,
+        log_server: LogServer,
         settlement: SettlementService,
         batches: BatchSource,
         applied: AppliedIndexes,
@@ -259,6 +261,7 @@ class Clients(Part):
             settlement=settlement,
             batches=batches,
             changes=changes,
+            serve_log=log_server.serve,
             caches=self.open_sessions.caches,
             identity=context.identity_of(context.node_id),
             authority=authority,

@@ -8,6 +8,7 @@ DATA/wal.plain/     the unencrypted WAL that this copy replaces
 DATA/snapshots/     snapshots of the node's shard (cluster/shard/snapshot/store.py)
 DATA/recovering     this node may have lost votes and acknowledgements (cluster/raft/recovery.py)
 DATA/formed         the node's shard has had a leader (cluster/runtime/storage/shard_history.py)
+DATA/log-times      a cache of the times at which the log grew (cluster/changes/log_times.py)
 """
 
 from collections.abc import Sequence
@@ -23,6 +24,7 @@ UNENCRYPTED_WAL_NAME: Final = "wal.plain"
 SNAPSHOTS_NAME: Final = "snapshots"
 RECOVERING_NAME: Final = "recovering"
 FORMED_NAME: Final = "formed"
+LOG_TIMES_NAME: Final = "log-times"
 NEW_NAME: Final = "new"  # a marker of version 0.2.0
 TOP: Final = ""  # the path of the data directory itself
 

@@ -35,6 +35,7 @@ READS: Final = frozenset(
         "Slots",
         "SlotSizes",
         "WrittenKeys",
+        "ReadLog",
         "Layout",
         "Events",
         "Logs",

@@ -597,6 +597,18 @@ class WrittenKeysReply(_message.Message):
     offset: int
     def __init__(self, keys: _Optional[_Iterable[bytes]] = ..., offset: _Optional[int] = ...) -> None: ...
 
+class ReadLogRequest(_message.Message):
+    __slots__ = ("request",)
+    REQUEST_FIELD_NUMBER: _ClassVar[int]
+    request: bytes
+    def __init__(self, request: _Optional[bytes] = ...) -> None: ...
+
+class ReadLogReply(_message.Message):
+    __slots__ = ("answer",)
+    ANSWER_FIELD_NUMBER: _ClassVar[int]
+    answer: bytes
+    def __init__(self, answer: _Optional[bytes] = ...) -> None: ...
+
 class EventsRequest(_message.Message):
     __slots__ = ()
     def __init__(self) -> None: ...

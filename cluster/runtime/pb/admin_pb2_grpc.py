@@ -134,6 +134,11 @@ class AdminStub:
                 request_serializer=admin__pb2.WrittenKeysRequest.SerializeToString,
                 response_deserializer=admin__pb2.WrittenKeysReply.FromString,
                 _registered_method=True)
+        self.ReadLog = channel.unary_unary(
+                '/azimuth.admin.Admin/ReadLog',
+                request_serializer=admin__pb2.ReadLogRequest.SerializeToString,
+                response_deserializer=admin__pb2.ReadLogReply.FromString,
+                _registered_method=True)
         self.MoveSlots = channel.unary_unary(
                 '/azimuth.admin.Admin/MoveSlots',
                 request_serializer=admin__pb2.MoveSlotsRequest.SerializeToString,
@@ -309,6 +314,12 @@ class AdminServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ReadLog(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def MoveSlots(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -471,6 +482,11 @@ def add_AdminServicer_to_server(servicer, server):
                     servicer.WrittenKeys,
                     request_deserializer=admin__pb2.WrittenKeysRequest.FromString,
                     response_serializer=admin__pb2.WrittenKeysReply.SerializeToString,
+            ),
+            'ReadLog': grpc.unary_unary_rpc_method_handler(
+                    servicer.ReadLog,
+                    request_deserializer=admin__pb2.ReadLogRequest.FromString,
+                    response_serializer=admin__pb2.ReadLogReply.SerializeToString,
             ),
             'MoveSlots': grpc.unary_unary_rpc_method_handler(
                     servicer.MoveSlots,
