@@ -1,7 +1,7 @@
 """The keys that the console's proof and `azimuth demo --dir` write into a user's cluster.
 
 Every write to such a key also sets its expiry, atomically, so none remains after its writer is killed. User
-snapshots omit them (backups/commands/without_proof_keys.py).
+snapshots omit them (backups/commands/excluded_keys.py).
 
 A user's key must never be mistaken for one. So a prefix is not enough: the name also ends with a checksum of
 the rest of the name, which a key that a user names or derives from a proof key does not have.

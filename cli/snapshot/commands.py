@@ -70,8 +70,8 @@ def snapshot_group() -> None:
 def create(name: str | None, automatic: bool, directory: Path, store: str | None, as_json: bool) -> None:
     """Save all data of a running cluster. NAME has letters, digits and '-'.
 
-    A replica of each shard makes it, so the primaries are not slowed. If the command is interrupted, nothing
-    is left under the name.
+    All shards are saved as they were at one instant, also while slots move. Replicas do the work, and writes
+    wait only for a few round trips. If the command is interrupted, nothing is left under the name.
 
     A cluster with a `snapshot schedule` does --automatic by itself once a day: it makes a snapshot
     named after the date, if there is none yet, and deletes daily ones that are too old.
@@ -104,6 +104,12 @@ def create(name: str | None, automatic: bool, directory: Path, store: str | None
     if made is not None:
         warn_if_incomplete(f"snapshot {made.name}", made.incomplete)
         _warn_if_not_loaded(made)
+        if not made.is_consistent_cut:
+            click.echo(
+                "azimuth: warning: some nodes run an earlier release, so the shards were saved one after "
+                "another, and not at one instant. Take another snapshot after `azimuth upgrade`",
+                err=True,
+            )
     if as_json:
         extra = {} if done is None else {"why_not": done.why, "deleted": done.deleted}
         body = describe_json(made) if made is not None else {"name": done.name if done is not None else ""}
@@ -344,6 +350,7 @@ def summary_json(found: SnapshotSet) -> dict[str, Any]:
         "bytes": found.size,
         "engine_version": found.engine_version,
         "encrypted": found.key is not None,
+        "consistent_cut": found.is_consistent_cut,
         "incomplete_data": found.incomplete or None,
         "modules": needed_by(piece.snapshot for piece in found.pieces),
     }

@@ -200,15 +200,20 @@ class AdminClient(Admin):
         return self._call_all(nodes, "Source", request, timeout_s)
 
     def snapshot(
-        self, node: NodeId, on_reply: Callable[[admin_pb2.SnapshotReply], None], silent_s: float = 60.0
+        self,
+        node: NodeId,
+        on_reply: Callable[[admin_pb2.SnapshotReply], None],
+        silent_s: float = 60.0,
+        cut: int = 0,
     ) -> None:
-        """Ask `node` to take a snapshot of its shard, and pass each streamed reply to `on_reply`.
+        """Ask `node` for a new snapshot of its shard, or for the one that it has saved for the consistent
+        `cut`, and pass each streamed reply to `on_reply`.
 
         `on_reply` runs in the client's thread and can end the call by raising. An exception in the calling
         thread, such as Ctrl-C, cancels the call. Raises Unreachable if the node is down, refuses, or sends
         nothing for `silent_s` seconds.
         """
-        request = admin_pb2.SnapshotRequest()
+        request = admin_pb2.SnapshotRequest(cut=cut)
         self._stream(node, "Snapshot", request, on_reply, silent_s, "makes no snapshot")
 
     def check(

@@ -61,7 +61,7 @@ class EngineForks(Protocol):
         """Create a validator for a file that was forked at `offset`."""
         ...
 
-    def has_memory_for_replay(self, snapshot_bytes: int) -> bool:
-        """Return whether a second engine with all data fits in memory now. `snapshot_bytes` is the size of
-        the newest snapshot file, or 0."""
+    def has_memory_for_replay(self, snapshot_bytes: int, engines: int = 1) -> bool:
+        """Return whether so many further `engines` with all data fit in memory now. `snapshot_bytes` is the
+        size of the newest snapshot file, or 0."""
         ...

@@ -136,6 +136,12 @@ class NodeAdmin:
             )
         return admin_pb2.TransferReply(accepted=True, reason=f"handing over to {to}")
 
+    async def Cut(self, request: admin_pb2.CutRequest) -> admin_pb2.CutReply:
+        reply = await self._node.cuts.answer(request, self._wait_until)
+        if request.step == request.RELEASE and not reply.refusal and not await self._is_confirmed():
+            return admin_pb2.CutReply(refusal="no majority follows it")
+        return reply
+
     async def MoveSlots(self, request: admin_pb2.MoveSlotsRequest) -> admin_pb2.MoveSlotsReply:
         if request.HasField("cancelled_us") and self._cancelled_us not in (0, request.cancelled_us):
             return admin_pb2.MoveSlotsReply(reason="the move was cancelled")

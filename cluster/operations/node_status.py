@@ -16,7 +16,7 @@ from azimuth.cluster.raft.messages import BootstrapPhase
 from azimuth.cluster.raft.roles import Role
 from azimuth.cluster.runtime.pb.admin_pb2 import ReplicationStatus, RunningMove, StatusReply
 from azimuth.cluster.types import Az, NodeId, ShardId
-from azimuth.cluster.version import OLDEST_RELEASE
+from azimuth.cluster.version import OLDEST_RELEASE, OLDEST_VERSION
 
 _GRAY_FAILURES: Final = ("slow_disk", "slow_engine", "slow_links", "clock_skew_ms")
 ACTIVE: Final = ("following", "stopped")  # the states in which a shard refuses writes
@@ -48,6 +48,7 @@ class NodeStatus:
     shard: ShardId
     az: Az
     version: str  # of Azimuth
+    cluster_version: int  # cluster/version.py
     uptime_ms: int
     problems: tuple[str, ...]
     isolated_from: tuple[str, ...]
@@ -143,6 +144,7 @@ class NodeStatus:
             shard=ShardId(reply.shard),
             az=Az(reply.az),
             version=reply.version,
+            cluster_version=counters.get("cluster_version", OLDEST_VERSION),
             uptime_ms=reply.uptime_ms,
             problems=tuple(reply.problems),
             isolated_from=tuple(reply.isolated_from),

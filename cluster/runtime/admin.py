@@ -233,7 +233,7 @@ class AdminService(admin_pb2_grpc.AdminServicer):
         """
         await self._admit(context)
         latest = _Latest()
-        making = asyncio.ensure_future(self._process.snapshots.take(latest.set))
+        making = asyncio.ensure_future(self._process.snapshots.take(latest.set, request.cut))
         try:
             while not making.done():
                 await asyncio.wait([making], timeout=PROGRESS_S)
@@ -258,6 +258,10 @@ class AdminService(admin_pb2_grpc.AdminServicer):
         finally:
             if not making.cancel() and not making.cancelled() and making.exception() is None:
                 self._process.snapshots.release(making.result()[0])
+
+    async def Cut(self, request: admin_pb2.CutRequest, context: Context) -> admin_pb2.CutReply:
+        await self._admit(context)
+        return await self._node_admin.Cut(request)
 
     async def Load(self, request: admin_pb2.LoadRequest, context: Context) -> admin_pb2.LoadReply:
         await self._admit(context)

@@ -116,7 +116,8 @@ class ShardReplica:
         `keys_of` returns the keys that a replicated command may change. `start` is the snapshot to start
         from, and Raft delivers the entries after it. `has_databases` means that clients may select databases
         other than 0. `may_feed` and `may_promote` return False while modules are being loaded.
-        `may_write` returns False while the clock may be wrong; `resume_writes` must then follow.
+        `may_write` returns False while the clock may be wrong, or a backup holds writes; `resume_writes` must
+        then follow.
         `feed_limit` returns the last index that the engine may apply for now, or None.
         `on_cut_wanted` is called when the `ledger` keeps an entry from ending; `on_cut` must then follow.
         Unproposed effects beyond `backlog_bytes_max` are left in the engine. `entry_bytes_max` returns the
@@ -925,7 +926,7 @@ class ShardReplica:
 
     def _propose(self, payload: bytes) -> Index | None:
         """Propose a Raft entry with replicated commands and return its index. Returns None if this node no
-        longer leads in the same term, is transferring leadership, or must check its clock first."""
+        longer leads in the same term, is transferring leadership, or may not write now."""
         if not self._may_propose:
             return None
         self._propose_records(decode_header(payload)[2])

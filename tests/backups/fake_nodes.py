@@ -20,6 +20,8 @@ from azimuth.cluster.shard.settings import SettingsRecord
 from azimuth.cluster.shard.snapshot.manifest import Snapshot
 from azimuth.cluster.system.config import ClusterConfig, SnapshotSettings, save
 from azimuth.cluster.types import Az, NodeId
+from azimuth.cluster.version import VERSION
+from tests.support.sleep_clock import SleepClock
 from tests.support.statuses import node_status
 
 NOW = datetime(2026, 11, 29, 12, 0, tzinfo=UTC)
@@ -60,6 +62,8 @@ class FakeNodes:
 
     def __init__(self, launcher: Launcher) -> None:
         self.topology = launcher.topology
+        self.clock = SleepClock()
+        self.version = VERSION  # of the replicas
         self.asked: list[NodeId] = []
         self.dead: set[NodeId] = set()
         self.cut_off = False  # the primaries are isolated from the majority
@@ -93,15 +97,26 @@ class FakeNodes:
         serving = "primary" if node.endswith("001") else "replica"
         applied = 50 if node in self.lagging else 100
         return node_status(
+            node=node,
             serving=serving,
             commit_offset=100,
             replication=self.replication,
             applied_offset=applied,
-            counters={"check_mismatches": int(node in self.with_mismatches)},
+            counters={
+                "check_mismatches": int(node in self.with_mismatches),
+                "cluster_version": VERSION if serving == "primary" else self.version,
+            },
             confirmed=serving == "primary" and not self.cut_off,
         )
 
-    def snapshot(self, node: NodeId, on_reply: OnReply, silent_s: float = 600.0) -> None:
+    def call_each(self, requests, method, timeout_s):
+        assert method == "Cut" and self.version == VERSION
+        state = admin_pb2.ShardState(offset=100, stream_crc32c=5)
+        return {
+            node: admin_pb2.CutReply(state=state, slots=self.manifest(node, b"").slots) for node in requests
+        }
+
+    def snapshot(self, node: NodeId, on_reply: OnReply, silent_s: float = 600.0, cut: int = 0) -> None:
         self.asked.append(node)
         for reply in self.change(node, list(self._replies(node))):
             on_reply(reply)

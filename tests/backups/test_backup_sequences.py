@@ -3,12 +3,16 @@
 There is one oracle: whatever was reported as saved, and was not deleted on purpose, restores to the right
 data with only the newest master key. A daily snapshot, an archived time or a standby's copy is replaced on
 purpose only by a later one of the same history.
+
+While a snapshot is taken, a client writes across shards, slots move and primaries change. The snapshot must
+have each key once, and with each of that client's writes all earlier ones.
 """
 
 import os
 import random
 import shutil
 import threading
+from contextlib import contextmanager, suppress
 from datetime import timedelta
 from functools import partial
 from typing import NamedTuple
@@ -20,6 +24,7 @@ from azimuth.cluster.archive.commands.keys import open_keys
 from azimuth.cluster.archive.commands.store import RepositoryStore
 from azimuth.cluster.archive.plan import plan_restore
 from azimuth.cluster.archive.replay import ReplayReader
+from azimuth.cluster.backups.commands import create
 from azimuth.cluster.backups.commands.automatic import automatic_name, create_automatic
 from azimuth.cluster.backups.commands.catalog import copy_set, delete_set, no_report
 from azimuth.cluster.backups.commands.create import create_set
@@ -30,12 +35,19 @@ from azimuth.cluster.backups.commands.restore.run import inspect_file, snapshot_
 from azimuth.cluster.backups.commands.store import DirectoryRepository
 from azimuth.cluster.control.operations.keys import rotate
 from azimuth.cluster.errors import AzimuthError
-from azimuth.cluster.shard.routing.slots import key_slot
+from azimuth.cluster.shard.routing.slots import key_slot, parse_slot_range, slots_in
 from azimuth.cluster.sim.model.replay import replayed
 from azimuth.cluster.system.valkey.binary import find_engine
-from tests.backups.backup_world import SHARDS, BackupWorld, key_record, library_record
+from tests.backups.backup_world import (
+    ORDERED_KEYS,
+    SHARDS,
+    BackupWorld,
+    OrderedWriter,
+    key_record,
+    library_record,
+)
 from tests.backups.fake_nodes import NOW
-from tests.node.sharded_world import move
+from tests.node.sharded_world import SECOND, move
 from tests.support.seeds import seeds
 
 pytestmark = pytest.mark.process
@@ -45,6 +57,7 @@ PLACES = [(store, name) for store in ("main", "other") for name in ("a", "b")]
 COMMANDS = ("create", "create", "copy", "delete", "take_daily", "rotate")
 CHANGES = ("write", "flush", "load_function", "move_slot", "sync_standby", "complete_archive", "lose_volumes")
 OVERLAPS = (*COMMANDS, "delete", "write", "flush", "load_function", "load_function", "move_slot")
+CUT_EVENTS = {"none": 84, "move": 10, "failover": 3, "partition": 1, "pause": 2}  # with their weights
 ROUNDS = 2  # each has every command twice and every change once, in a random order
 REQUESTS_MAX = 14  # about as many as a command sends to its stores
 
@@ -71,6 +84,9 @@ class Sequence:
             set()
         )  # the places whose complete snapshot was deleted since a command began to write it
         self.restored = {}  # by the checksums of a snapshot's files
+        self.writer, self.snapshots_running = OrderedWriter(self.world.nodes), 0
+        self.cut_rng = random.Random(f"cut {seed}")
+        self.world.on_request = self.disturb_cut
         self.on_request = lambda: None
         request = DirectoryRepository._translated_errors
 
@@ -98,6 +114,8 @@ class Sequence:
     def flush(self):
         assert [self.world.call(shard, "FLUSHALL") for shard in SHARDS] == [b"OK", b"OK"]
         self.data.clear()
+        if self.snapshots_running:
+            self.writer.start()
         self.write()
 
     def load_function(self):
@@ -142,12 +160,59 @@ class Sequence:
             )
         self.times[self.history] = time_ms, dict(self.data)
 
+    def disturb_cut(self):
+        """Let time pass before a request to a node. Sometimes begin a slot move or a failover, or wait until
+        a hold has lapsed."""
+        rng, nodes = self.cut_rng, self.world.nodes
+        event, key = (
+            rng.choices(*zip(*CUT_EVENTS.items(), strict=True))[0],
+            rng.choice([*KEYS, *ORDERED_KEYS]),
+        )
+        primary = self.world.node(self.owner(key))
+        with suppress(ValueError):  # another move or failover is under way
+            if event == "move":
+                primary.moves.start({key_slot(key)}, next(it for it in SHARDS if it != primary.shard.id))
+            elif event == "failover":
+                primary.transfer(None)
+            elif event == "partition":
+                nodes.isolate(primary.node_id)
+                nodes.at(nodes.now + SECOND // 2, nodes.heal)
+        nodes.run(SECOND // 2 if event == "pause" else rng.randrange(10_000))
+
+    def settle(self):
+        """Wait until no failover or slot move is under way."""
+        nodes = self.world.nodes
+        nodes.run_until(lambda: not nodes.cut)
+        nodes.run_until(
+            lambda: (
+                sum(it.node.served_term() is not None for it in nodes.members.values()) == len(SHARDS)
+                and all(it.node.has_applied_log() and not it.node.moves.busy for it in nodes.members.values())
+            ),
+            60 * SECOND,
+        )
+
+    @contextmanager
+    def ordered_writes(self):
+        """Run the client that writes across shards, and delete its keys after the last snapshot command."""
+        self.snapshots_running += 1
+        self.writer.start()
+        try:
+            yield
+        finally:
+            self.snapshots_running -= 1
+            if not self.snapshots_running:
+                self.writer.stop()
+            self.settle()
+            for key in () if self.snapshots_running else ORDERED_KEYS:
+                assert self.world.call(self.owner(key), "DEL", key) == 1
+
     # -- commands
 
     def create(self, place):
         before, world = self.state(), self.world
         self.deleted.discard(place)
-        create_set(world.store(place[0]), place[1], world.launcher, world, no_report, self.now)
+        with self.ordered_writes():
+            create_set(world.store(place[0]), place[1], world.launcher, world, no_report, self.now)
         self.note_saved(place, [before, self.state()])
 
     def copy(self, place):
@@ -172,7 +237,8 @@ class Sequence:
         before, world = self.state(), self.world
         place = "main", automatic_name(world.launcher.config, self.now)
         try:
-            create_automatic(world.store("main"), world.launcher, world, no_report, self.now)
+            with self.ordered_writes():
+                create_automatic(world.store("main"), world.launcher, world, no_report, self.now)
         finally:
             if world.home.joinpath(*place, "manifest.json").exists():  # `snapshot list` reports it
                 self.snapshots.pop(self.dailies.get(self.history), None)
@@ -219,6 +285,7 @@ class Sequence:
             elif fault != "none":
                 if fault == "pause":
                     self.age_claims()
+                self.settle()
                 self.run(other, place)
 
         self.on_request = on_request
@@ -242,6 +309,9 @@ class Sequence:
                 assert records.get(key) in [
                     key_record(key, it.data[key]) if key in it.data else None for it in states
                 ], place
+            numbers = [int(records[key][len(key_record(key, b"")) :]) for key in ORDERED_KEYS]
+            is_cut = numbers == sorted(numbers, reverse=True) and numbers[0] - numbers[-1] <= 1
+            assert is_cut, f"{place} has a state that never existed: {numbers}"
             assert functions in [[library_record(it.library_version)] for it in states], place
 
     def check_archive_and_standbys(self):
@@ -255,6 +325,8 @@ class Sequence:
         home = self.world.home
         sources = snapshot_sources(DirectoryRepository(home / store), name, (), no_report)
         if (checksums := tuple(it.manifest.sha256 for it in sources)) not in self.restored:
+            for source in sources:
+                self.check_has_only_own_keys(source)
             file, reader = DataFile(home / f"{len(self.restored)}.rdb"), Reader()
             destination = Destination(find_engine(None), (), {"0001": ("0-16383",)}, home)
             Seeding(destination, {"0001": [file]}, partial(inspect_file, plain=False)).run(
@@ -265,6 +337,11 @@ class Sequence:
             }
             self.restored[checksums] = records, reader.functions
         return self.restored[checksums]
+
+    def check_has_only_own_keys(self, source):
+        with source.open(no_report) as file:
+            found = {key_slot(key) for batch in Reader().read(file.pieces()) for key in batch.keys}
+        assert found <= slots_in([*map(parse_slot_range, source.manifest.slots)]), "a key of another shard"
 
     def restore_to(self, time_ms):
         store, cluster_id = (
@@ -294,3 +371,13 @@ def test_whatever_was_reported_as_saved_restores_with_the_newest_key(seed, tmp_p
             sequence.check_snapshots()
         sequence.check_archive_and_standbys()
     assert sequence.restored
+
+
+@pytest.mark.ci
+def test_oracle_finds_a_snapshot_that_is_no_consistent_cut(tmp_path, monkeypatch):
+    monkeypatch.setattr(create, "CUT_VERSION", 1000)
+    sequence = Sequence(1, tmp_path, monkeypatch)
+    for place in PLACES:
+        sequence.run("create", place)
+    with pytest.raises(AssertionError, match="a state that never existed"):
+        sequence.check_snapshots()

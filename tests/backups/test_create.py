@@ -29,6 +29,7 @@ from azimuth.cluster.runtime.pb import admin_pb2
 from azimuth.cluster.shard.snapshot.manifest import NO_DIGEST
 from azimuth.cluster.system.config import SNAPSHOTS_NAME, SnapshotSettings, save
 from azimuth.cluster.types import NodeId
+from azimuth.cluster.version import OLDEST_VERSION, VERSION
 from tests.backups.fake_nodes import NOW, FakeNodes, ReplyHook, make_launcher
 
 pytestmark = pytest.mark.nightly
@@ -126,8 +127,25 @@ def test_no_replica_is_asked_while_members_are_known_to_differ(launcher, nodes, 
         create_set(store, "two", launcher, nodes, no_report, NOW)
 
 
+def test_shards_are_saved_one_after_another_and_no_cut_is_claimed_while_a_node_is_older(
+    launcher, nodes, store
+):
+    create_set(store, "upgraded", launcher, nodes, no_report, NOW)
+    nodes.version = OLDEST_VERSION
+    create_set(store, "mixed", launcher, nodes, no_report, NOW)
+    assert [load_set(store, name).is_consistent_cut for name in ("upgraded", "mixed")] == [True, False]
+
+
+def test_all_shards_are_fetched_again_after_the_node_of_a_later_shard_has_failed(launcher, nodes, place):
+    nodes.offsets = {NodeId("0002-002"): 101}  # a failover has interrupted its snapshot
+    made = create_set(place, "one", launcher, nodes, no_report, NOW)
+    assert nodes.asked == ["0001-002", "0002-002", "0001-002", "0002-003"]
+    assert [piece.snapshot.offset for piece in made.pieces] == [100, 100]
+
+
+@pytest.mark.parametrize("version", [OLDEST_VERSION, VERSION])
 def test_next_node_is_asked_when_one_fails(
-    launcher: Launcher, nodes: FakeNodes, store: DirectoryRepository
+    launcher: Launcher, nodes: FakeNodes, store: DirectoryRepository, version: int
 ) -> None:
     def refuse(node: NodeId, replies: list[admin_pb2.SnapshotReply]) -> list[admin_pb2.SnapshotReply]:
         if not node.endswith("001"):
@@ -136,7 +154,7 @@ def test_next_node_is_asked_when_one_fails(
         return replies
 
     nodes_gone: list[NodeId] = []
-    nodes.change = refuse
+    nodes.change, nodes.version = refuse, version
     create_set(store, "one", launcher, nodes, no_report, NOW)
     assert nodes_gone == ["0001-002", "0001-003", "0002-002", "0002-003"]
 
@@ -144,7 +162,7 @@ def test_next_node_is_asked_when_one_fails(
 def test_snapshot_behind_the_committed_offset_is_rejected(
     launcher: Launcher, nodes: FakeNodes, store: DirectoryRepository
 ) -> None:
-    nodes.offsets = {NodeId("0001-002"): 99}
+    nodes.offsets, nodes.version = {NodeId("0001-002"): 99}, OLDEST_VERSION
     made = create_set(store, "one", launcher, nodes, no_report, NOW)
     assert nodes.asked[:2] == ["0001-002", "0001-003"]
     assert made.pieces[0].snapshot.offset == 100

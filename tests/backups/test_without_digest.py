@@ -7,9 +7,9 @@ import pytest
 
 from azimuth.cluster.backups.commands.catalog import fetched, load_set, no_report
 from azimuth.cluster.backups.commands.data_files import DataFile
+from azimuth.cluster.backups.commands.excluded_keys import without_excluded_keys
 from azimuth.cluster.backups.commands.restore.new_cluster import Source
 from azimuth.cluster.backups.commands.verify import verify_set
-from azimuth.cluster.backups.commands.without_proof_keys import without_proof_keys
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.proof_keys import PREFIX, TTL_S, with_checksum
 from azimuth.cluster.shard.snapshot.manifest import NO_DIGEST
@@ -56,5 +56,5 @@ def test_removing_proof_keys_invents_no_digest(valkey, tmp_path):
     server.client.set("mine", 1)
     server.client.set(with_checksum(f"{PREFIX}0a0a0a-0001-1:string:0:1"), 1, ex=TTL_S)
     taken = replace(write_piece(server, path, "0001", ("0-16383",)), digest=NO_DIGEST)
-    filtered, _ = without_proof_keys(taken, DataFile(path))
+    filtered, _ = without_excluded_keys(taken, DataFile(path))
     assert filtered.size < taken.size and not filtered.has_digest

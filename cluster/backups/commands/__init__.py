@@ -8,9 +8,10 @@
     catalog.py         the manifest, and listing, copying, exporting and deleting snapshots
     data_files.py      data files and their encryption; rewrap.py changes the master key
     create.py          takes a snapshot of a running cluster
+    consistent_cut.py  makes all shards begin it at one instant
     snapshot_profile.py  adds the cluster's users and settings to a snapshot, and reads them
     automatic.py       takes the daily snapshot and deletes expired ones; daily.py runs it for a node
-    without_proof_keys.py  removes the test keys of the console and the demo from a new snapshot
+    excluded_keys.py   removes test keys and the keys of other shards' slots from a new snapshot
     scratch_engine.py  a short-lived engine that loads one data file for inspection
     verify.py          verifies a snapshot without a cluster
     needed_modules.py  finds the engine modules that a snapshot needs
@@ -25,7 +26,7 @@ Rules:
    concurrent commands cannot mix their files.
 2. No data is trusted until the manifest's own checksum is valid and the data has the manifest's SHA-256. A
    mismatch raises `SnapshotInvalid` with a one-line message that names the shard.
-3. Each shard is captured at its own committed point. That is consistent because no write spans shards.
+3. A snapshot has the states that all shards had at one instant, unless its manifest lacks `consistent_cut`.
 4. A failed command leaves nothing behind: no snapshot, no new cluster and no file.
 
 Left out: incremental snapshots, and automatic cleanup after SIGKILL (`list` shows such leftovers as

@@ -114,6 +114,7 @@ class SnapshotSet:
     incomplete: str = ""  # why the cluster's data were incomplete, such as an unfinished copy of a source
     lineage: tuple[str, ...] = ()  # of an automatic snapshot (automatic.py); its own id is the last
     profile: StoredProfile | None = None
+    is_consistent_cut: bool = False  # all shards are known to be from one instant (consistent_cut.py)
 
     @property
     def size(self) -> int:
@@ -142,6 +143,7 @@ class SnapshotSet:
             **({"format": PROFILE_FORMAT_VERSION} if self.profile and self.profile.is_required else {}),
             **({"incomplete": self.incomplete} if self.incomplete else {}),
             **({"lineage": " ".join(self.lineage)} if self.lineage else {}),
+            **({"consistent_cut": True} if self.is_consistent_cut else {}),
             "name": self.name,
             "cluster_name": self.cluster_name,
             "cluster_id": self.cluster_id,
@@ -222,6 +224,7 @@ def _decode_set(name: str, data: bytes) -> SnapshotSet:
         str(record.get("incomplete", "")),
         tuple(str(record.get("lineage", "")).split()),
         StoredProfile(str(profile), is_required) if is_required or profile else None,
+        is_consistent_cut=record.get("consistent_cut") is True,
     )
     check_pieces(found)
     return found

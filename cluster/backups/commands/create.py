@@ -1,16 +1,19 @@
 """Takes a snapshot of a running cluster and writes it to a store (`azimuth snapshot create`).
 
-The shards are asked one at a time (the Admin service's `Snapshot`), because a node runs a second engine while
-it creates a snapshot. A node without memory for that engine sends a file without a digest.
+All shards begin their snapshots at one consistent cut (consistent_cut.py), preferably on replicas. The files
+are then fetched one at a time (the Admin service's `Snapshot`), because a node runs a second engine to
+compute a file's digest. A node without memory for that engine sends a file without a digest. If a node fails,
+all shards begin again at a new cut.
 
-An up-to-date replica is preferred, and if a node fails, the next node of its shard is asked. The data is
-received into a file in the cluster's directory. It is stored only if it has the manifest's SHA-256 and covers
-everything that the shard had committed when it was asked. Only a primary that a majority follows knows that
-offset, so without one, for example in an isolated zone, no snapshot is taken.
+A single shard needs no cut, and nodes before `CUT_VERSION` cannot take one. Each shard is then asked for a
+new snapshot, and if a node fails, the next node of its shard is asked.
 
-A snapshot fails if slots move while it is taken: each shard's manifest lists its slots, and together they
-must cover every slot exactly once. If a restore or the copy of a followed source is unfinished at any time
-meanwhile, the snapshot is marked as incomplete, and no older automatic snapshot is deleted.
+The data is received into a file in the cluster's directory. It is stored only if it has the manifest's
+SHA-256 and covers everything that the shard had committed when it was asked. Only a primary that a majority
+follows knows that offset, so without one, for example in an isolated zone, no snapshot is taken.
+
+If a restore or the copy of a followed source is unfinished at any time meanwhile, the snapshot is marked as
+incomplete, and no older automatic snapshot is deleted.
 
 The next command removes the leftovers of a killed one: its received files, and the files that it stored under
 the same name.
@@ -22,10 +25,12 @@ import os
 import shutil
 import tempfile
 import time
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from datetime import datetime
+from functools import partial
 from pathlib import Path
 from typing import Final, Protocol
 
@@ -41,11 +46,14 @@ from azimuth.cluster.backups.commands.catalog import (
     publish,
     put_piece,
 )
+from azimuth.cluster.backups.commands.consistent_cut import CallsNodes, ConsistentCut, CutFailed
 from azimuth.cluster.backups.commands.data_files import DataFile, make_key, writer
+from azimuth.cluster.backups.commands.excluded_keys import only_own_slots, without_excluded_keys
+from azimuth.cluster.backups.commands.rdb_records import Unknown
 from azimuth.cluster.backups.commands.rewrap import follow_rotation
 from azimuth.cluster.backups.commands.snapshot_profile import AsksProfile, capture_profile
 from azimuth.cluster.backups.commands.store import SnapshotRepository, open_new
-from azimuth.cluster.backups.commands.without_proof_keys import without_proof_keys
+from azimuth.cluster.backups.consistent_cut import state_of
 from azimuth.cluster.control.slowness import slowness
 from azimuth.cluster.errors import AzimuthError, ConfigError, SnapshotInvalid
 from azimuth.cluster.migration.commands.report import incomplete_reason
@@ -55,7 +63,6 @@ from azimuth.cluster.operations.cluster_status import describe_states, primary_o
 from azimuth.cluster.operations.node_status import ACTIVE, NodeStatus
 from azimuth.cluster.operations.waiting import Waiter
 from azimuth.cluster.runtime.pb import admin_pb2
-from azimuth.cluster.shard.routing.slot_ownership import SlotRecord, decode_record
 from azimuth.cluster.shard.snapshot.manifest import Snapshot, decode
 from azimuth.cluster.system.config import SNAPSHOTS_NAME, ClusterConfig, load
 from azimuth.cluster.types import NodeId
@@ -63,6 +70,9 @@ from azimuth.cluster.wal.encryption import FileKeys
 
 STATUS_TIMEOUT_S: Final = 3.0
 ELECTED_S: Final = 15.0  # how long to wait for a shard to elect a primary
+CUT_VERSION: Final = 8  # of cluster/version.py
+CUT_ATTEMPTS: Final = 10
+CUT_RETRY_S: Final = 0.2  # grows with each attempt
 _RECEIVING: Final = ".receiving-"
 OnReply = Callable[[admin_pb2.SnapshotReply], None]
 
@@ -85,12 +95,12 @@ class Source(Protocol):
         ...
 
 
-class AsksNodes(AsksProfile, Protocol):
+class AsksNodes(AsksProfile, CallsNodes, Protocol):
     """The methods of `AdminClient` that taking a snapshot needs."""
 
     def statuses(self, nodes: Sequence[NodeId], timeout_s: float = 1.0) -> dict[NodeId, NodeStatus]: ...
 
-    def snapshot(self, node: NodeId, on_reply: OnReply, silent_s: float = 60.0) -> None: ...
+    def snapshot(self, node: NodeId, on_reply: OnReply, silent_s: float = 60.0, cut: int = 0) -> None: ...
 
 
 def create_set(
@@ -113,17 +123,23 @@ def create_set(
     if config.durability == "async":
         raise ConfigError("an asynchronous cluster has no log, so it cannot make snapshots")
     check_free(store, name)
-    pieces, incomplete = [], [UNFINISHED_RESTORE] if source.half_restored else []
+    pieces: dict[str, Piece] = {}
+    incomplete = [UNFINISHED_RESTORE] if source.half_restored else []
     provider = encryption or config.encryption
     with claimed_attempt(store, name, config.topology.cluster_id) as attempt:
         keys, key = make_key(provider) if provider else (None, None)
         last_import = _last_import_id(config, admin)
-        for shard in config.topology.shards:
-            with _received(source.directory, config, shard, keys, admin, report) as (snapshot, path, reason):
-                incomplete.append(reason)
-                piece = Piece(f"{attempt}/{shard.id}.rdb", replace(snapshot, history=""), snapshot.history)
-                put_piece(store, name, piece, path, report)
-                pieces.append(piece)
+
+        def put(snapshot: Snapshot, path: Path) -> None:
+            piece = Piece(f"{attempt}/{snapshot.shard}.rdb", replace(snapshot, history=""), snapshot.history)
+            if snapshot.shard in pieces:  # from an earlier cut
+                store.delete(f"{name}/{piece.file}")
+            put_piece(store, name, piece, path, report)
+            pieces[snapshot.shard] = piece
+
+        fetcher = _Fetcher(source, admin, keys, report, put)
+        is_consistent_cut = fetcher.run()
+        incomplete += fetcher.reasons
         if _last_import_id(config, admin) != last_import and not any(incomplete):
             incomplete.append("a restore or migration began while the snapshot was taken")
         topology = config.topology
@@ -132,9 +148,10 @@ def create_set(
             topology.name,
             topology.cluster_id,
             int(now.timestamp() * 1000),
-            tuple(pieces),
+            tuple(pieces.values()),
             key,
             join_reasons(incomplete),
+            is_consistent_cut=is_consistent_cut,
         )
         check_whole(found)
         found = replace(found, profile=capture_profile(config, admin, keys), lineage=commit_lineage())
@@ -153,8 +170,7 @@ def _last_import_id(config: ClusterConfig, admin: AsksNodes) -> str:
 def check_whole(found: SnapshotSet) -> None:
     """Raise SnapshotInvalid unless a new snapshot contains every slot exactly once.
 
-    Shards are captured one after another, so a concurrent slot move can cause a slot to be duplicated or
-    missed.
+    Without a consistent cut, a concurrent slot move can cause a slot to be duplicated or missed.
     """
     try:
         check_pieces(found)
@@ -162,26 +178,89 @@ def check_whole(found: SnapshotSet) -> None:
         raise SnapshotInvalid(f"{error}: if slots were moved meanwhile, make the snapshot again") from None
 
 
-@contextmanager
-def _received(
-    directory: Path,
-    config: ClusterConfig,
-    shard: ShardSpec,
-    keys: FileKeys | None,
-    admin: AsksNodes,
-    report: Report,
-) -> Iterator[tuple[Snapshot, Path, str]]:
-    """Download one shard's snapshot to a temporary file, verify it, and remove the proof's keys. Yields the
-    manifest, the file's path, and why the data are incomplete. The file is encrypted if `keys` are given."""
-    with _receiving_directory(directory) as temporary:
-        file = DataFile(temporary / f"{shard.id}.rdb", keys)
-        snapshot, incomplete = download_shard(config, shard, admin, file, report)
-        moves = decode_record(bytes.fromhex(snapshot.moves)) if snapshot.moves else SlotRecord()
-        if moves.incoming is not None or moves.leftovers:
-            raise SnapshotInvalid(
-                f"slots of shard {shard.id} are moving: make the snapshot when they have arrived"
-            )
-        yield *without_proof_keys(snapshot, file), incomplete
+class _Fetcher:
+    """The step that takes the snapshots of all shards, and passes each verified file to `put`."""
+
+    def __init__(
+        self,
+        source: Source,
+        admin: AsksNodes,
+        keys: FileKeys | None,
+        report: Report,
+        put: Callable[[Snapshot, Path], None],
+    ) -> None:
+        self.reasons: list[str] = []  # why the data are incomplete
+        self._source, self._config = source, source.config
+        self._admin, self._keys, self._report, self._put = admin, keys, report, put
+        self._failures = Counter[NodeId | None]()
+        self._failed_downloads: set[NodeId] = set()
+
+    def run(self) -> bool:
+        """Fetch all shards, and return whether they form a consistent cut. Raises AzimuthError."""
+        shards = self._config.topology.shards
+        for attempt in range(CUT_ATTEMPTS):
+            found = {shard: _ask_primary(shard, self._admin) for shard in shards}
+            versions = (it.cluster_version for answers, _ in found.values() for it in answers.values())
+            if len(shards) == 1 or min(versions) < CUT_VERSION:
+                for shard in shards:
+                    self._fetch(shard, partial(download_shard, self._config, shard, self._admin))
+                return len(shards) == 1
+            savers = {shard: self._saver(shard, answers) for shard, (answers, _) in found.items()}
+            primaries = {savers[shard]: primary for shard, (_, primary) in found.items()}
+            try:
+                with closing(ConsistentCut(self._admin, primaries, attempt)) as cut:
+                    cut.take(self._report)
+                    for shard, saver in savers.items():
+                        self._fetch(shard, partial(self._download, shard, saver, cut, primaries[saver]))
+                return True
+            except CutFailed as error:
+                failure = error
+                self._failures[error.saver] += 1
+            self._report(f"starting again: {failure}", 0, 0)
+            self._admin.clock.sleep(CUT_RETRY_S * (attempt + 1))
+        raise Unreachable(
+            f"the shards could not be saved at one instant in {CUT_ATTEMPTS} attempts ({failure}): "
+            "see `azimuth status`, and try again"
+        )
+
+    def _saver(self, shard: ShardSpec, answers: dict[NodeId, NodeStatus]) -> NodeId:
+        """Choose the node that has failed least often, and among those a replica. Even one that lags a little
+        is better than the primary, whose fork would delay clients."""
+        return min(preferred(shard, answers), key=lambda it: (self._failures[it], answers[it].is_primary))
+
+    def _download(
+        self,
+        shard: ShardSpec,
+        saver: NodeId,
+        cut: ConsistentCut,
+        primary: NodeStatus,
+        file: DataFile,
+        report: Report,
+    ) -> tuple[Snapshot, str]:
+        """Download the snapshot that `saver` has begun at `cut`, like `download_shard`. Raises CutFailed if
+        the node fails for the first time."""
+        try:
+            snapshot = _receive(self._config, shard, saver, file, self._admin, report, cut.id)
+            if state_of(snapshot) != cut.states[saver]:
+                raise Unreachable(f"node {saver} was interrupted, and has saved a later state")
+        except Unreachable as error:
+            if saver in self._failed_downloads:
+                raise
+            self._failed_downloads.add(saver)
+            raise CutFailed(str(error), saver) from None
+        return snapshot, _why_incomplete(shard, self._admin, primary.replication)
+
+    def _fetch(self, shard: ShardSpec, download: Callable[[DataFile, Report], tuple[Snapshot, str]]) -> None:
+        with _receiving_directory(self._source.directory) as temporary:
+            file = DataFile(temporary / f"{shard.id}.rdb", self._keys)
+            snapshot, reason = download(file, self._report)
+            self.reasons.append(reason)
+            try:
+                snapshot, path = without_excluded_keys(snapshot, file)
+            except Unknown:
+                directory = self._source.config_path.parent
+                snapshot, path = only_own_slots(snapshot, file, self._config, directory, self._report)
+            self._put(snapshot, path)
 
 
 def download_shard(
@@ -193,7 +272,7 @@ def download_shard(
     failure = Unreachable(f"shard {shard.id}: no node with an engine serves")
     for node in preferred(shard, answers):
         try:
-            snapshot = _receive(config, shard, node, file.keys, admin, file.path, report)
+            snapshot = _receive(config, shard, node, file, admin, report)
         except Unreachable as error:
             failure = error
             continue
@@ -349,16 +428,17 @@ def _receive(
     config: ClusterConfig,
     shard: ShardSpec,
     node: NodeId,
-    keys: FileKeys | None,
+    file: DataFile,
     admin: AsksNodes,
-    path: Path,
     report: Report,
+    cut: int = 0,
 ) -> Snapshot:
+    path = file.path
     path.unlink(missing_ok=True)
     try:
         with open_new(path) as descriptor:
-            receiver = _Receiver(writer(descriptor, keys), f"shard {shard.id}", report)
-            admin.snapshot(node, receiver.on_reply)
+            receiver = _Receiver(writer(descriptor, file.keys), f"shard {shard.id}", report)
+            admin.snapshot(node, receiver.on_reply, cut=cut)
             os.fsync(descriptor)
     except OSError as error:
         raise AzimuthError(f"shard {shard.id}: cannot be written to {path}: {error.strerror}") from None

@@ -32,6 +32,7 @@ READS: Final = frozenset(
         "Status",
         "EngineInfo",
         "Digest",
+        "Cut",  # clients wait for it, and the Snapshot that follows is logged
         "Slots",
         "SlotSizes",
         "WrittenKeys",

@@ -1,4 +1,5 @@
 from google.protobuf.internal import containers as _containers
+from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from collections.abc import Iterable as _Iterable, Mapping as _Mapping
@@ -218,8 +219,10 @@ class TransferReply(_message.Message):
     def __init__(self, accepted: _Optional[bool] = ..., reason: _Optional[str] = ..., is_final: _Optional[bool] = ...) -> None: ...
 
 class SnapshotRequest(_message.Message):
-    __slots__ = ()
-    def __init__(self) -> None: ...
+    __slots__ = ("cut",)
+    CUT_FIELD_NUMBER: _ClassVar[int]
+    cut: int
+    def __init__(self, cut: _Optional[int] = ...) -> None: ...
 
 class SnapshotProgress(_message.Message):
     __slots__ = ("phase", "done", "total")
@@ -242,6 +245,54 @@ class SnapshotReply(_message.Message):
     chunk: bytes
     history: str
     def __init__(self, progress: _Optional[_Union[SnapshotProgress, _Mapping]] = ..., manifest: _Optional[bytes] = ..., chunk: _Optional[bytes] = ..., history: _Optional[str] = ...) -> None: ...
+
+class CutRequest(_message.Message):
+    __slots__ = ("step", "cut", "index", "hold_ms")
+    class Step(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+        __slots__ = ()
+        DISCARD: _ClassVar[CutRequest.Step]
+        PREPARE: _ClassVar[CutRequest.Step]
+        HOLD: _ClassVar[CutRequest.Step]
+        SAVE: _ClassVar[CutRequest.Step]
+        RELEASE: _ClassVar[CutRequest.Step]
+    DISCARD: CutRequest.Step
+    PREPARE: CutRequest.Step
+    HOLD: CutRequest.Step
+    SAVE: CutRequest.Step
+    RELEASE: CutRequest.Step
+    STEP_FIELD_NUMBER: _ClassVar[int]
+    CUT_FIELD_NUMBER: _ClassVar[int]
+    INDEX_FIELD_NUMBER: _ClassVar[int]
+    HOLD_MS_FIELD_NUMBER: _ClassVar[int]
+    step: CutRequest.Step
+    cut: int
+    index: int
+    hold_ms: int
+    def __init__(self, step: _Optional[_Union[CutRequest.Step, str]] = ..., cut: _Optional[int] = ..., index: _Optional[int] = ..., hold_ms: _Optional[int] = ...) -> None: ...
+
+class ShardState(_message.Message):
+    __slots__ = ("offset", "stream_crc32c", "slots_version")
+    OFFSET_FIELD_NUMBER: _ClassVar[int]
+    STREAM_CRC32C_FIELD_NUMBER: _ClassVar[int]
+    SLOTS_VERSION_FIELD_NUMBER: _ClassVar[int]
+    offset: int
+    stream_crc32c: int
+    slots_version: int
+    def __init__(self, offset: _Optional[int] = ..., stream_crc32c: _Optional[int] = ..., slots_version: _Optional[int] = ...) -> None: ...
+
+class CutReply(_message.Message):
+    __slots__ = ("refusal", "is_busy", "index", "state", "slots")
+    REFUSAL_FIELD_NUMBER: _ClassVar[int]
+    IS_BUSY_FIELD_NUMBER: _ClassVar[int]
+    INDEX_FIELD_NUMBER: _ClassVar[int]
+    STATE_FIELD_NUMBER: _ClassVar[int]
+    SLOTS_FIELD_NUMBER: _ClassVar[int]
+    refusal: str
+    is_busy: bool
+    index: int
+    state: ShardState
+    slots: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, refusal: _Optional[str] = ..., is_busy: _Optional[bool] = ..., index: _Optional[int] = ..., state: _Optional[_Union[ShardState, _Mapping]] = ..., slots: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class AccessRequest(_message.Message):
     __slots__ = ("action", "fields")

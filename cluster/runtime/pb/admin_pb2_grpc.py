@@ -79,6 +79,11 @@ class AdminStub:
                 request_serializer=admin__pb2.SnapshotRequest.SerializeToString,
                 response_deserializer=admin__pb2.SnapshotReply.FromString,
                 _registered_method=True)
+        self.Cut = channel.unary_unary(
+                '/azimuth.admin.Admin/Cut',
+                request_serializer=admin__pb2.CutRequest.SerializeToString,
+                response_deserializer=admin__pb2.CutReply.FromString,
+                _registered_method=True)
         self.Load = channel.unary_unary(
                 '/azimuth.admin.Admin/Load',
                 request_serializer=admin__pb2.LoadRequest.SerializeToString,
@@ -243,6 +248,12 @@ class AdminServicer:
         raise NotImplementedError('Method not implemented!')
 
     def Snapshot(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def Cut(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -427,6 +438,11 @@ def add_AdminServicer_to_server(servicer, server):
                     servicer.Snapshot,
                     request_deserializer=admin__pb2.SnapshotRequest.FromString,
                     response_serializer=admin__pb2.SnapshotReply.SerializeToString,
+            ),
+            'Cut': grpc.unary_unary_rpc_method_handler(
+                    servicer.Cut,
+                    request_deserializer=admin__pb2.CutRequest.FromString,
+                    response_serializer=admin__pb2.CutReply.SerializeToString,
             ),
             'Load': grpc.unary_unary_rpc_method_handler(
                     servicer.Load,

@@ -153,9 +153,9 @@ class ProcessSnapshots:
 
     # -- for the operator ------------------------------------------------------------------------------
 
-    async def take(self, progress: Callable[[str, int, int], None]) -> tuple[Snapshot, Path]:
-        """Return a snapshot that covers everything committed so far, and the path of its data file. The
-        snapshot is not deleted until the caller passes it to `release`.
+    async def take(self, progress: Callable[[str, int, int], None], cut: int = 0) -> tuple[Snapshot, Path]:
+        """Return the snapshot of the consistent `cut`, or else one that covers everything committed so far,
+        and the path of its data file. The snapshot is not deleted until the caller passes it to `release`.
 
         A second engine loads the file and computes its digest. If that engine does not fit in memory, the
         snapshot comes from a fork and has no digest.
@@ -165,15 +165,15 @@ class ProcessSnapshots:
         newest = self._present().newest
         if self.forks.has_memory_for_replay(0 if newest is None else newest.size):
             try:
-                return await self._take(progress, needs_digest=True)
+                return await self._take(progress, cut, needs_digest=True)
             except SnapshotInvalid as error:
                 if OUT_OF_MEMORY not in str(error):
                     raise
         self._log.warning("snapshot_without_digest", reason="no memory for a second engine")
-        return await self._take(progress, needs_digest=False)
+        return await self._take(progress, cut, needs_digest=False)
 
     async def _take(
-        self, progress: Callable[[str, int, int], None], *, needs_digest: bool
+        self, progress: Callable[[str, int, int], None], cut: int, *, needs_digest: bool
     ) -> tuple[Snapshot, Path]:
         snapshots = self._present()
         asked: asyncio.Future[Snapshot] = self._loop.create_future()
@@ -189,7 +189,10 @@ class ProcessSnapshots:
                 asked.set_result(snapshot)
 
         try:
-            snapshots.take(on_done, needs_digest=needs_digest, is_urgent=True)
+            if cut and self._node is not None:
+                self._node.cuts.take(cut, on_done, needs_digest=needs_digest)
+            else:
+                snapshots.take(on_done, needs_digest=needs_digest, is_urgent=True)
             while not asked.done():
                 if snapshots.job is not None:
                     progress(snapshots.job.phase.value, snapshots.job.done_bytes, snapshots.job.total_bytes)

@@ -89,13 +89,13 @@ class ValkeyForks:
         assert dump is not None, "no file has been written"
         return RdbCheck(dump.engine.binary, dump.engine.modules, offset, executable=dump.executable)
 
-    def has_memory_for_replay(self, snapshot_bytes: int) -> bool:
+    def has_memory_for_replay(self, snapshot_bytes: int, engines: int = 1) -> bool:
         engine = self._engine()
         if engine is None or engine.pid is None:
             size = MEMORY_PER_FILE_BYTE * snapshot_bytes
         else:
             size = max(snapshot_bytes, process_memory(engine.pid).resident_bytes)
-        return has_memory_for(memory_pools(), size)
+        return has_memory_for(memory_pools(), engines * size)
 
 
 class _Dump:

@@ -69,7 +69,6 @@ class ForkJob(SnapshotJob):
         self._serving = replica.serving
         self._term = replica.raft.term
         self._version = replica.engine_version
-        self._target: Target | None = None  # a committed position at which the fork is meant to happen
         self._offset: Offset | None = None  # of the file, once the engine has reported it
         self._is_dumped = False
 
@@ -77,9 +76,9 @@ class ForkJob(SnapshotJob):
         if not self._maybe_begin_writing(self._expected_bytes):
             return
         if self._serving is Serving.REPLICA:
-            self._target = self._committed()
+            self.target = self._committed()
             self._replica.pause_feed()
-            self._fork_when_applied(self._target.point.offset)
+            self._fork_when_applied(self.target.point.offset)
         else:
             self._replica.ledger.set_hold(Hold.NUMBERED)
             self._fork_when_recorded()
@@ -157,17 +156,17 @@ class ForkJob(SnapshotJob):
         has been applied completely."""
         if self.phase is not Phase.DUMP or self._offset is None:
             return
-        if self._target is None:
+        if self.target is None:
             if self._replica.stream.offset < self._offset:
                 return
-            self._target = self._committed()
-            assert self._target.point.term <= self._term, "a primary has applied an entry of a later term"
-        if self._target.point.offset != self._offset:
+            self.target = self._committed()
+            assert self.target.point.term <= self._term, "a primary has applied an entry of a later term"
+        if self.target.point.offset != self._offset:
             self._fail(f"the engine forked at offset {self._offset}, not at the end of an entry")
             return
         self._replica.end_pause()
         if self._is_dumped:
-            self._check_file(self._target)
+            self._check_file(self.target)
 
     # -- the file --
 

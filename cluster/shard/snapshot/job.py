@@ -91,6 +91,7 @@ class SnapshotJob(ABC):
     def __init__(self, services: JobServices, phase: Phase, index: Index) -> None:
         """Create a job in its first `phase`. The log `index` names the temporary file."""
         self.phase = phase
+        self.target: Target | None = None  # the position that the snapshot will cover, once it is chosen
         self.failed_in: Phase | None = None
         self.lacked_space = False  # there was too little disk space to start
         self.outgrew_space = False  # disk space ran out while the job was running

@@ -93,6 +93,7 @@ ENTRY_BYTES = 64  # overhead of a log entry besides its effects
 
 # Returns the free disk space that the log needs for these entries and so many more bytes (`QueuedLog`).
 MissingLogBytes = Callable[[Sequence[Entry], int], int]
+OnSnapshot = Callable[[Snapshot | None, str], None]  # gets the snapshot, or None and a reason
 
 
 class DiskSpace(StrEnum):
@@ -179,9 +180,10 @@ class CopySources(Protocol):
 
 
 class _Request(NamedTuple):
-    on_done: Callable[[Snapshot | None, str], None]
+    on_done: OnSnapshot
     needs_digest: bool
     is_urgent: bool
+    existing: Snapshot | None = None  # only the digest of this snapshot is wanted
 
 
 class ShardSnapshots:
@@ -229,6 +231,7 @@ class ShardSnapshots:
         self._log = log
         self._last_us = host.now_us()
         self._not_before_us = 0
+        self._reserved_until_us = 0
         self._lacked_space = False  # the last job failed for lack of disk space
         self._next_takes = 1  # expected size of the next snapshot, as a multiple of the newest
         self._estimated_data_bytes: int | None = None  # `data_bytes` when that multiple was set
@@ -319,7 +322,9 @@ class ShardSnapshots:
         elif receiving is not None and receiving.index <= self._raft.commit_index:
             self.receiver.drop()  # the log has caught up
         # A job and a download could publish files of the same name.
-        if self.job is not None or self.is_copying or self.receiver.is_complete:
+        if not self.is_idle:
+            return
+        if now_us < self._reserved_until_us and not any(request.is_urgent for request in self._wanted):
             return
         if self._wanted:
             self._begin_requested(now_us)
@@ -341,11 +346,33 @@ class ShardSnapshots:
         """Whether this node is downloading a snapshot in place of taking its own."""
         return self.receiver.busy and self.receiver.snapshot == self._copy
 
+    @property
+    def is_idle(self) -> bool:
+        """Whether a snapshot could begin at once."""
+        return self.job is None and not self.is_copying and not self.receiver.is_complete
+
+    def reserve(self, duration_us: int) -> None:
+        """Cancel a running copy, and begin no job for `duration_us` or until the next urgent request."""
+        self._reserved_until_us = self._host.now_us() + duration_us
+        if self.is_copying:
+            self.receiver.drop()
+
+    def has_memory_for_replays(self, count: int) -> bool:
+        """Return whether this node could replay its log, while `count` nodes of its host do that at once."""
+        size = 0 if self.newest is None else self.newest.size
+        return self._can_replay and (self._forks is None or self._forks.has_memory_for_replay(size, count))
+
     def _begin_requested(self, now_us: int) -> None:
-        self._joining, self._wanted = self._wanted, []
+        self._reserved_until_us, existing = 0, self._wanted[0].existing
+        self._joining = [request for request in self._wanted if request.existing == existing]
+        self._wanted = [request for request in self._wanted if request.existing != existing]
         needs_digest, newest = any(request.needs_digest for request in self._joining), self.newest
         is_current = newest is not None and newest.index >= self._replica.stream.whole_index
-        if newest is not None and is_current and (newest.has_digest or not needs_digest):
+        if existing is not None and self.kept_as(existing.name) is None:
+            self._notify_waiters(None, "the snapshot was deleted for lack of disk space, or was damaged")
+        elif existing is not None:
+            self._start_replay(existing, Target(existing.point, self.origin))
+        elif newest is not None and is_current and (newest.has_digest or not needs_digest):
             self._notify_waiters(newest, "")
         elif not self._may_begin(now_us) and not any(request.is_urgent for request in self._joining):
             self._notify_waiters(None, f"the last one failed ({self.last_failure}); try again later")
@@ -523,23 +550,24 @@ class ShardSnapshots:
         newest, policy = self.newest, self._policy
         return max(policy.log_bytes, policy.size_fraction * (0 if newest is None else newest.size))
 
-    def take(
-        self,
-        on_done: Callable[[Snapshot | None, str], None],
-        *,
-        needs_digest: bool = True,
-        is_urgent: bool = False,
-    ) -> None:
+    def take(self, on_done: OnSnapshot, *, needs_digest: bool = True, is_urgent: bool = False) -> None:
         """Request a snapshot that covers everything committed now. It is kept until `release` is called.
 
         `on_done` gets the snapshot, or None and a reason. It may be called synchronously. A digest needs a
         second engine, and memory for a second copy of the data. An operator's request `is_urgent`: it
         ignores the delay after a failure, and cancels a running copy.
         """
+        self._request(_Request(on_done, needs_digest, is_urgent))
+
+    def add_digest(self, snapshot: Snapshot, on_done: OnSnapshot) -> None:
+        """Request one of the `kept` snapshots with its digest, like an urgent `take`."""
+        self._request(_Request(on_done, True, True, snapshot))
+
+    def _request(self, request: _Request) -> None:
         if self._stopped:
-            on_done(None, "the node is shutting down or installing a snapshot")
+            request.on_done(None, "the node is shutting down or installing a snapshot")
             return
-        self._wanted.append(_Request(on_done, needs_digest, is_urgent))
+        self._wanted.append(request)
         self.on_tick()
 
     def hold(self, snapshot: Snapshot) -> None:
@@ -603,10 +631,13 @@ class ShardSnapshots:
         if newest is not None and newest.index >= target.point.index:
             target = replace(target, point=newest.point)
         self._failed_forks = 0
+        self._start_replay(newest, target)
+
+    def _start_replay(self, base: Snapshot | None, target: Target) -> None:
         job = ReplayJob(
             self._services,
             make_engine=self._host.make_snapshot_engine,
-            base=newest,
+            base=base,
             target=target,
             read=self._raft.entries,
         )

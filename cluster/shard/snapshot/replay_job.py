@@ -58,7 +58,7 @@ class ReplayJob(SnapshotJob, EngineEvents):
         self.base = base
         self.only_digests = base is not None and base.index == target.point.index
         self.total_bytes = target.point.offset - (0 if base is None else base.offset)
-        self._target = target
+        self.target = self._target = target
         self._end = target.point
         self._read = read
         self._engine = make_engine(self)

@@ -102,5 +102,5 @@ class SimForks:
     def new_check(self, offset: Offset) -> ModelDumpCheck:
         return ModelDumpCheck()
 
-    def has_memory_for_replay(self, snapshot_bytes: int) -> bool:
+    def has_memory_for_replay(self, snapshot_bytes: int, engines: int = 1) -> bool:
         return self._config.has_replay_memory

@@ -8,9 +8,9 @@ import pytest
 
 from azimuth.cluster.backups.commands.catalog import check_file
 from azimuth.cluster.backups.commands.data_files import DataFile, encrypted, make_key
+from azimuth.cluster.backups.commands.excluded_keys import without_excluded_keys
 from azimuth.cluster.backups.commands.rdb_records import Reader
 from azimuth.cluster.backups.commands.scratch_engine import loaded
-from azimuth.cluster.backups.commands.without_proof_keys import without_proof_keys
 from azimuth.cluster.proof_keys import PREFIX, TTL_S, with_checksum
 from azimuth.cluster.system.valkey.binary import find_engine
 from tests.backups.sample_snapshots import write_piece
@@ -66,12 +66,12 @@ def test_filtered_file_has_exactly_the_users_data(
     server = valkey()
     fill(server.client)
     clean = write_piece(server, tmp_path / "clean.rdb", "0001", ("0-16383",))
-    assert without_proof_keys(clean, DataFile(tmp_path / "clean.rdb")) == (clean, tmp_path / "clean.rdb")
+    assert without_excluded_keys(clean, DataFile(tmp_path / "clean.rdb")) == (clean, tmp_path / "clean.rdb")
     libraries = len(server.client.function_list())
     add_proof_keys(server.client)
     taken = write_piece(server, tmp_path / "0001.rdb", "0001", ("0-16383",))
 
-    snapshot, path = without_proof_keys(taken, DataFile(tmp_path / "0001.rdb"))
+    snapshot, path = without_excluded_keys(taken, DataFile(tmp_path / "0001.rdb"))
 
     file = check_file("test", snapshot, DataFile(path))
     with loaded(find_engine(None), file, "test") as scratch:
@@ -93,7 +93,7 @@ def test_encrypted_file_is_filtered_without_a_plain_copy(
     add_proof_keys(server.client)
     taken = write_piece(server, tmp_path / "0001.rdb", "0001", ("0-16383",))
     with encrypted(DataFile(tmp_path / "0001.rdb"), keys) as received:
-        snapshot, path = without_proof_keys(taken, DataFile(received, keys))
+        snapshot, path = without_excluded_keys(taken, DataFile(received, keys))
         assert all(b"REDIS" not in it.read_bytes() for it in path.parent.iterdir())
         assert all(b"VALKEY" not in it.read_bytes() for it in path.parent.iterdir())
         with loaded(find_engine(None), check_file("test", snapshot, DataFile(path, keys)), "test") as scratch:
