@@ -8,15 +8,15 @@ MUTANTS = (
     Mutant(
         why="a fork is accepted although no committed entry ends at its offset",
         file="cluster/shard/snapshot/fork_job.py",
-        old="        if self._target.point.offset != self._offset:",
+        old="        if self.target.point.offset != self._offset:",
         new="        if False:",
         test=regression(44),
     ),
     Mutant(
         why="a fork is accepted before its writes are committed",
         file="cluster/shard/snapshot/fork_job.py",
-        old="            if self._replica.stream.offset < self._offset:\n                return\n            self._target = self._committed()\n",
-        new="            now = self._committed()\n            self._target = replace(now, point=replace(now.point, offset=self._offset))\n",
+        old="            if self._replica.stream.offset < self._offset:\n                return\n            self.target = self._committed()\n",
+        new="            now = self._committed()\n            self.target = replace(now, point=replace(now.point, offset=self._offset))\n",
         test=regression(44),
     ),
     Mutant(
@@ -37,7 +37,7 @@ MUTANTS = (
     Mutant(
         why="a fork's manifest describes the shard at the end of the dump",
         file="cluster/shard/snapshot/fork_job.py",
-        old="            self._check_file(self._target)",
+        old="            self._check_file(self.target)",
         new="            self._check_file(self._committed())",
         test=regression(44),
     ),
