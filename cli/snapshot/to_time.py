@@ -187,7 +187,7 @@ def prepare(
     from azimuth.cluster.backups.commands.restore.protection import check_protects
 
     def open_replayer(choice: Choice) -> Replayer:
-        return _prepare_choice(choice, current, target, options, without).restore.replayer
+        return _prepare_choice(source, choice, current, target, options, without).restore.replayer
 
     target_id = target.config.topology.cluster_id if options is None else ""
     choice = choose_time(
@@ -202,7 +202,7 @@ def prepare(
     if not allow_incomplete:
         check_complete(choice)
     warn_if_incomplete(choice.label, choice.plan.incomplete)
-    prepared = _prepare_choice(choice, current, target, options, without)
+    prepared = _prepare_choice(source, choice, current, target, options, without)
     warn_if_missing(choice.label, prepared.restore.profile)
     if options is None:
         check_protects(target.config, prepared.restore.profile)
@@ -210,7 +210,12 @@ def prepare(
 
 
 def _prepare_choice(
-    choice: Choice, current: Launcher, target: Launcher, options: UpOptions | None, without: Sequence[str]
+    source: SnapshotRepository,
+    choice: Choice,
+    current: Launcher,
+    target: Launcher,
+    options: UpOptions | None,
+    without: Sequence[str],
 ) -> Prepared:
     from azimuth.cluster.archive.commands.restore import TimeRestore, open_profile_at
     from azimuth.cluster.backups.commands.needed_modules import modules_in
@@ -227,7 +232,7 @@ def _prepare_choice(
         )
     profile = replace(profile, plain=profile.plain and bool(options and options.plain))
     what, fields = describe_choice(choice)
-    restore = TimeRestore(choice, target, options, providers, profile)
+    restore = TimeRestore(choice, target, options, providers, profile, source.location)
     return Prepared(restore, options, what, {**fields, "kept": kept_parts(profile)})
 
 

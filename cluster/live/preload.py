@@ -124,10 +124,12 @@ class PreloadedKeys:
             name, key_slot(name), packed, (_pack(*read), _pack(b"PEXPIRETIME", name)), value, expiry_ms
         )
 
-    def in_other_cluster(self, primaries: Callable[[], dict[int, Address]]) -> PreloadedKeys:
-        """Return these keys as they should be in a restored cluster, which has neither users nor TLS."""
+    def in_other_cluster(
+        self, primaries: Callable[[], dict[int, Address]], security: Security
+    ) -> PreloadedKeys:
+        """Return these keys as they should be in a restored cluster, whose clients need `security`."""
         other = copy(self)
-        other._primaries, other._security = primaries, Security()
+        other._primaries, other._security = primaries, security
         return other
 
     def load(self) -> None:

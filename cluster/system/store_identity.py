@@ -10,7 +10,8 @@ from pathlib import Path
 from shlex import quote
 from typing import Final
 
-from azimuth.cluster.system.directory import make_directories, sync_directory
+from azimuth.cluster.system.directory import sync_directory
+from azimuth.cluster.system.volumes import make_store_directory
 
 IDENTITY_NAME: Final = ".azimuth-store"
 _PREFIX: Final = IDENTITY_NAME + "-"
@@ -33,7 +34,7 @@ def list_identities(root: Path) -> list[str]:
 
 def adopt_directory(root: Path) -> str:
     """Return the identity of the store in `root`, and create both if necessary. Raises OSError."""
-    make_directories(root)
+    make_store_directory(root)
     if identities := list_identities(root):
         return min(identities)
     identity = new_identity()

@@ -18,7 +18,7 @@ from azimuth.cluster.archive.writer_records import conflict_record
 from azimuth.cluster.backups.commands.catalog import copy_set, export_set, load_set, no_report
 from azimuth.cluster.backups.commands.create import create_set
 from azimuth.cluster.backups.commands.data_files import MasterKeyUnavailable
-from azimuth.cluster.backups.commands.known_stores import open_for_writing
+from azimuth.cluster.backups.commands.known_stores import forget_store, open_for_writing
 from azimuth.cluster.backups.commands.locations import open_repository
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.runtime.pb.admin_pb2 import KeysReply
@@ -186,6 +186,34 @@ def test_host_with_an_old_copy_of_the_key_file_is_reported(cluster, change, monk
     others = cluster.running[cluster.nodes[0]].master_key()
     assert cluster.keys("rotate", "--to", change.provider) == {}
     assert keys.master_key() == others
+
+
+@pytest.mark.parametrize("change", ["file"], indirect=True)
+def test_default_store_of_another_host_fails_the_rotation(cluster, change, monkeypatch):
+    monkeypatch.setattr("azimuth.cluster.runtime.settings.stores.has_one_host", lambda config: False)
+    monkeypatch.setattr("socket.gethostname", lambda: "first")
+    open_for_writing(cluster.launcher, cluster.store().location, pytest.fail)
+    cluster.snapshot("here")
+    assert cluster.keys("rotate") == {}
+    monkeypatch.setattr("socket.gethostname", lambda: "second")
+    place = f"host://first{cluster.store().location}"
+    assert f"--forget-store {place}" in cluster.keys("rotate")[""]
+    forget_store(cluster.launcher, place)
+    assert cluster.keys("rotate") == {}
+
+
+@pytest.mark.parametrize("change", ["file"], indirect=True)
+def test_store_that_was_forgotten_with_the_disks_is_still_covered(cluster, change, tmp_path):
+    place = tmp_path / "elsewhere"
+    open_for_writing(cluster.launcher, str(place), pytest.fail)
+    cluster.snapshot("there", str(place))
+    cluster.settings.clear()
+    place.rename(tmp_path / "unmounted")
+    assert "mount its volume" in cluster.keys("rotate")[""]
+    (tmp_path / "unmounted").rename(place)
+    assert cluster.keys("rotate") == {}
+    change.delete_old()
+    assert cluster.read("there", str(place)) == b"data of shard 0001"
 
 
 def test_snapshots_open_without_the_old_key_after_a_rotation(cluster, change, bucket):

@@ -100,6 +100,19 @@ def test_node_adopts_the_store_of_the_schedule_and_reports_its_absence(launcher,
     asyncio.run(run())
 
 
+def test_encrypted_cluster_remembers_the_scheduled_store_of_each_host(tmp_path, monkeypatch):
+    launcher, values = make_launcher(tmp_path / "cluster", encryption="kms:key"), {}
+    monkeypatch.setattr("azimuth.cluster.runtime.settings.stores.has_one_host", lambda config: False)
+    monkeypatch.setattr("socket.gethostname", lambda: "first")
+
+    async def poll():
+        settings = SimpleNamespace(values=values, set=values.update, accepts_changes=True)
+        store_watch.StoreWatch(settings, lambda: launcher.config, launcher.directory, pytest.fail).poll()
+
+    asyncio.run(poll())
+    assert list(values) == [f"stores.host://first{launcher.directory}/snapshots"]
+
+
 @pytest.mark.process
 def test_archive_and_daily_snapshot_do_not_make_a_missing_store(launcher, tmp_path, monkeypatch, capsys):
     path = tmp_path / "store"

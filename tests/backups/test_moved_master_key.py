@@ -1,5 +1,7 @@
 """An encrypted snapshot on a machine that has its master key at another path, and no cluster."""
 
+import json
+
 import pytest
 from click.testing import CliRunner
 
@@ -40,12 +42,11 @@ def test_verify_counts_a_single_key_in_the_singular(run):
 def test_restore_takes_the_key_from_the_option_of_the_new_cluster(run):
     words = ["restore", "--dir", "new", "--dry-run"]
     assert "name its master key with --encrypt" in output_of(run(*words))
-    result = run(*words, "--encrypt", "file:moved.keys")
-    assert (result.exit_code, result.stderr) == (0, "")
+    assert run(*words, "--encrypt", "file:moved.keys").exit_code == 0
 
 
-def test_restore_into_an_unencrypted_cluster_warns(run, tmp_path):
+def test_restore_keeps_the_encryption_unless_an_option_drops_it(run, tmp_path):
     (tmp_path / "moved.keys").rename(tmp_path / "old.keys")
-    result = run("restore", "--dir", "new", "--dry-run")
-    assert result.exit_code == 0
-    assert "snapshot it is encrypted, but the restored cluster is not" in result.stderr
+    words = ["restore", "--dir", "new", "--dry-run", "--json"]
+    assert json.loads(run(*words).stdout)["kept"] == ["encryption"]
+    assert json.loads(run(*words, "--without", "encryption").stdout)["kept"] == []

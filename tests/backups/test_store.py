@@ -17,6 +17,7 @@ from azimuth.cluster.backups.commands.locations import file_from, open_repositor
 from azimuth.cluster.backups.commands.s3 import S3Repository
 from azimuth.cluster.backups.commands.store import (
     DirectoryRepository,
+    ObjectChanged,
     ObjectExists,
     ObjectMissing,
     SnapshotRepository,
@@ -288,6 +289,32 @@ def test_touch_does_not_undo_a_write_in_a_store_without_conditional_writes(bucke
     repository._client.meta.events.register("provide-client-params.s3.PutObject", refuse)
     repository.touch("key")
     assert other.read("key") == b"new"
+
+
+@pytest.mark.process
+def test_store_that_compares_the_bare_etag_is_written_conditionally(bucket: str) -> None:
+    from botocore.exceptions import ClientError
+
+    repository, other = open_repository(f"s3://{bucket}"), open_repository(f"s3://{bucket}")
+    repository.write("key", b"old")
+    accepted, concurrent = [], []
+
+    def like_ceph(params, **_):
+        if params["IfMatch"].startswith('"'):
+            for data in concurrent:
+                other.write("key", data)
+            raise ClientError({"Error": {"Code": "PreconditionFailed"}}, "PutObject")
+        accepted.append(params["Body"])
+        params["IfMatch"] = f'"{params["IfMatch"]}"'
+
+    repository._client.meta.events.register("provide-client-params.s3.PutObject", like_ceph)
+    repository.replace("key", b"old", b"new")
+    repository.touch("key")
+    assert accepted == [b"new", b"new"]
+    concurrent.append(b"theirs")
+    with pytest.raises(ObjectChanged):
+        repository.replace("key", b"new", b"ours")
+    assert other.read("key") == b"theirs"
 
 
 def test_directory_bucket_is_listed_by_whole_folders_and_sorted() -> None:

@@ -163,6 +163,7 @@ def test_a_broken_store_is_reported_blocks_no_write_and_is_caught_up_later(
     assert "the log archive is incomplete" in failed.stderr
 
     store.parent.unlink()
+    store.parent.mkdir()
     cluster.again()
     azimuth(directory, "down")
     restore = ("snapshot", "restore", "--store", str(store), "--to-time")

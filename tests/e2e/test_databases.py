@@ -159,11 +159,11 @@ def test_a_snapshot_has_all_databases(make_cluster: Callable[..., RunningCluster
     assert snapshot_json("verify", "all", "--store", store)["shards"][0]["keys"] == 6
     options = ("--store", store, "--replicas", "0", "--port", port_of(1))
     again = RunningCluster(Launcher(tmp_path / "again"))
-    said = refusal("restore", "all", "--dir", again.launcher.directory, *options)
+    said = refusal("restore", "all", "--dir", again.launcher.directory, *options, "--without", "plain")
     assert "has keys in db3, db15" in said and "--plain" in said
     assert not again.launcher.exists()
     try:
-        done = snapshot_json("restore", "all", "--dir", again.launcher.directory, *options, "--plain")
+        done = snapshot_json("restore", "all", "--dir", again.launcher.directory, *options)
         assert done["keys"] == 6
         digests = [
             {each.digest for each in one.admin.digests(one.launcher.node_ids()).values()}

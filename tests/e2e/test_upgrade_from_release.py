@@ -90,7 +90,8 @@ def test_cluster_with_tls_users_encryption_an_archive_and_routers_upgrades_while
 
         chains = sorted(str(path.relative_to(path.parents[1])) for path in store.glob("archive.*/000?/*"))
         assert chains == ["0001/000001", "0002/000001"], "the archive has no gap"
-        with restored(temporary.directory / "new", store, "latest") as copy, copy.client() as client:
+        login["ssl_ca_certs"] = str(temporary.directory / "new" / "tls" / "ca.crt")
+        with restored(temporary.directory / "new", store, "latest") as copy, copy.client(**login) as client:
             load.verify(client)
             assert client.fcall("add", 1, "counter") == 5
 

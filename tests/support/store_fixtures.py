@@ -24,5 +24,5 @@ def bucket(amazon: str, monkeypatch: pytest.MonkeyPatch) -> str:
 def place(request: pytest.FixtureRequest, tmp_path: Path) -> SnapshotRepository:
     """Return an empty store, once a directory and once a bucket."""
     if request.param == "directory":
-        return open_repository(str(tmp_path / "deep" / "store"))
+        return open_repository(str(tmp_path / "place"))
     return open_repository(f"s3://{request.getfixturevalue('bucket')}/some/prefix")

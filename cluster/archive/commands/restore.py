@@ -14,6 +14,7 @@ from azimuth.cluster.archive.profiles import read_profiles
 from azimuth.cluster.backups.commands.catalog import Report
 from azimuth.cluster.backups.commands.data_files import working_provider
 from azimuth.cluster.backups.commands.needed_modules import check_target_has
+from azimuth.cluster.backups.commands.restore.protection import note_stores
 from azimuth.cluster.backups.commands.restore.run import Restored, check_up, check_vacant, restore_sources
 from azimuth.cluster.backups.commands.restore.shard_link import Login
 from azimuth.cluster.backups.profile import ClusterProfile, decode_profile
@@ -48,9 +49,12 @@ class TimeRestore:
         options: UpOptions | None,
         key_providers: Sequence[str],
         profile: ClusterProfile,
+        location: str,
     ) -> None:
-        """Check the target, the archive's key and the engine. `key_providers` are tried for that key."""
+        """Check the target, the archive's key and the engine. `key_providers` are tried for that key.
+        `location` is that of the archive's store."""
         self._choice = choice
+        self._location = location
         self._launcher = launcher
         self._options = options
         self.profile = profile
@@ -73,7 +77,7 @@ class TimeRestore:
             plan(self._options)  # finds a wrong option or a busy port before the replay, not after it
         shift_ms = time.time_ns() // 1_000_000 - self._choice.plan.time_ms if shift_expiry else 0
         with self.replayer.sources(max(0, shift_ms), report) as sources:
-            return restore_sources(
+            done = restore_sources(
                 sources,
                 self._launcher,
                 self._options,
@@ -83,3 +87,5 @@ class TimeRestore:
                 may_pause=may_pause,
                 profile=self.profile,
             )
+        note_stores(self._launcher, self.profile, self._location)
+        return done

@@ -6,8 +6,11 @@
 3. Backups that are there can always be read, because a restore must not depend on the cluster.
 4. A directory that is evidently no empty mount point is exempt from the second rule, if neither the nodes nor
    a key rotation rely on it.
+5. The directory of an encrypted cluster also lists the stores that its commands have used, because the
+   settings are lost with the nodes' disks.
 """
 
+import json
 import os
 from collections.abc import Callable
 from contextlib import suppress
@@ -25,11 +28,14 @@ from azimuth.cluster.operations.settings import Settings, effective_values
 from azimuth.cluster.runtime.settings.stores import (
     differs_by_host,
     identity_at,
+    on_this_host,
     remembered_stores,
     store_setting,
 )
 from azimuth.cluster.shard.settings import Changes, Values
 from azimuth.cluster.system.config import ClusterConfig
+from azimuth.cluster.system.directory import make_directories, save_atomically
+from azimuth.cluster.system.markers import shared_marker
 from azimuth.cluster.system.store_identity import list_identities
 
 STORES_MAX: Final = 1000  # a job that names a new store every hour must not fill the settings
@@ -80,13 +86,23 @@ def open_for_writing(launcher: Launcher, location: str, warn: Callable[[str], No
     backup. An encrypted cluster then gets a warning.
     """
     store, config = open_repository(location), launcher.config
-    if config.durability == "async" or differs_by_host(store.location, config, launcher.directory):
+    if config.durability == "async":
         return store
-    if _maybe_expect(launcher, store):
-        if "://" not in store.location:  # an exempt directory gets an identity of its own
-            store.adopt()
-        return store
-    name, identity = store_setting(store.location), store.adopt()
+    if differs_by_host(store.location, config, launcher.directory):
+        if config.encryption:
+            _remember(launcher, on_this_host(store.location), "", warn)
+    elif not _maybe_expect(launcher, store):
+        store.expect(_remember(launcher, store.location, store.adopt(), warn))
+    elif "://" not in store.location:  # an exempt directory gets an identity of its own
+        note_locally(launcher, store.location, store.adopt())
+    else:
+        note_locally(launcher, store.location, "")
+    return store
+
+
+def _remember(launcher: Launcher, location: str, identity: str, warn: Callable[[str], None]) -> str:
+    """Make the cluster remember a store, and return the identity that it has for that `location`."""
+    name = store_setting(location)
 
     def remember(values: Values) -> Changes:
         if len(remembered_stores(values)) >= STORES_MAX:
@@ -96,20 +112,48 @@ def open_for_writing(launcher: Launcher, location: str, warn: Callable[[str], No
     try:
         identity = change_settings(launcher, remember).values.get(name, identity)
     except AzimuthError as error:
-        if config.encryption:
+        if launcher.config.encryption:
             warn(
-                f"the cluster cannot remember the store {store.location} ({error}), so give it to "
+                f"the cluster cannot remember the store {location} ({error}), so give it to "
                 "`azimuth keys rotate` with --store"
             )
-    store.expect(identity)
-    return store
+    note_locally(launcher, location, identity)
+    return identity
+
+
+def _local_list(launcher: Launcher) -> Path:
+    return shared_marker(launcher.directory, launcher.topology.cluster_id, "stores", "json")
+
+
+def locally_noted_stores(launcher: Launcher) -> dict[str, str]:
+    """Return the settings of the stores that commands in the launcher's directory have used. Raises
+    ConfigError if their list cannot be read."""
+    try:
+        return dict(json.loads(_local_list(launcher).read_bytes()))
+    except FileNotFoundError:
+        return {}
+    except (OSError, ValueError, TypeError) as error:
+        raise ConfigError(f"{_local_list(launcher)}: the list of stores cannot be read: {error}") from None
+
+
+def note_locally(launcher: Launcher, location: str, identity: str | None) -> None:
+    """Add a store to the list in an encrypted cluster's directory, or remove it if `identity` is None. A
+    directory that cannot be written, as in a pod, has no list."""
+    with suppress(OSError, ConfigError):
+        noted, name = locally_noted_stores(launcher), store_setting(location)
+        if launcher.config.encryption and (name in noted) == (identity is None):
+            noted = {it: value for it, value in {**noted, name: identity}.items() if value is not None}
+            make_directories(_local_list(launcher).parent)
+            save_atomically(_local_list(launcher), json.dumps(noted).encode())
 
 
 def remember_local_store(launcher: Launcher, config: ClusterConfig, warn: Callable[[str], None]) -> None:
     """Make a cluster on this machine remember the directory that its settings `config` name as the store, so
     that the next command finds it remembered. A failure is passed to `warn`."""
     location = config.snapshots.store_in(launcher.directory)
-    if config.snapshots.store and "://" not in location and launcher.running():
+    if "://" in location:
+        note_locally(launcher, location, "")
+    elif config.snapshots.store and launcher.running():
         try:
             open_for_writing(launcher, location, warn)
         except StoreError as error:
@@ -119,12 +163,16 @@ def remember_local_store(launcher: Launcher, config: ClusterConfig, warn: Callab
 def forget_store(launcher: Launcher, location: str) -> Settings:
     """Make the cluster forget a store, so that its next use adopts whatever is there. Raises ConfigError if
     the cluster does not remember it."""
-    name = store_setting(location if "://" in location else open_repository(location).location)
+    place = location if "://" in location else open_repository(location).location
+    name = store_setting(place)
+    is_noted = name in locally_noted_stores(launcher)
 
     def forget(values: Values) -> Changes:
-        if name not in values:
+        if name not in values and not is_noted:
             known = ", ".join(remembered_stores(values)) or "none"
             raise ConfigError(f"the cluster remembers no store {location}; its stores are: {known}")
-        return {name: None}
+        return {name: None} if name in values else {}
 
-    return change_settings(launcher, forget)
+    settings = change_settings(launcher, forget)
+    note_locally(launcher, place, None)
+    return settings

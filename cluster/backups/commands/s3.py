@@ -137,13 +137,29 @@ class S3Repository:
         with suppress(ObjectExists, ObjectMissing), self._translated_errors(key):
             answer = self._client.get_object(**place)
             if answer["Body"].read() == old:
-                if not _maybe_call(self._client.put_object, **place, Body=new, IfMatch=answer["ETag"]):
+                if not self._maybe_put_if_match(place, new, answer["ETag"]):
                     self._client.put_object(**place, Body=new)
                 return
         with suppress(ObjectMissing):
             if self.read(key) == new:  # boto3 has repeated the request after a lost reply
                 return
         raise ObjectChanged(self.location, key)
+
+    def _maybe_put_if_match(self, place: dict[str, str], data: bytes, tag: str) -> bool:
+        """Write an object on the condition that it has the ETag `tag`. Returns False if the store does not
+        support that. Raises ClientError if the object has changed.
+
+        Ceph and DigitalOcean Spaces accept an ETag only without its quotes.
+        """
+        import botocore.exceptions
+
+        try:
+            return _maybe_call(self._client.put_object, **place, Body=data, IfMatch=tag)
+        except botocore.exceptions.ClientError as error:
+            is_refused = error.response.get("Error", {}).get("Code") in _EXISTS
+            if not is_refused or self._client.head_object(**place)["ETag"] != tag:
+                raise
+        return _maybe_call(self._client.put_object, **place, Body=data, IfMatch=tag.strip('"'))
 
     def age_s(self, key: str) -> float:
         with self._translated_errors(key):
@@ -157,7 +173,7 @@ class S3Repository:
         with suppress(ObjectExists), self._translated_errors(key):
             answer = self._client.get_object(**place)
             data, tag = answer["Body"].read(), answer["ETag"]
-            if not _maybe_call(self._client.put_object, **place, Body=data, IfMatch=tag):
+            if not self._maybe_put_if_match(place, data, tag):
                 source = {"CopySource": place, "CopySourceIfMatch": tag}
                 _maybe_call(self._client.copy_object, **place, **source, MetadataDirective="REPLACE")
 

@@ -22,6 +22,7 @@ from typing import Final, NamedTuple, Protocol
 from azimuth.cluster.errors import AzimuthError
 from azimuth.cluster.system.directory import make_directories, sync_directory
 from azimuth.cluster.system.store_identity import adopt_directory, describe_absent, has_identity
+from azimuth.cluster.system.volumes import make_store_directory
 
 CHUNK_BYTES: Final = 1 << 20
 OBJECT_BYTES_MAX: Final = 16 << 20  # limit for `read`
@@ -170,8 +171,12 @@ class DirectoryRepository:
             try:
                 self._identity = adopt_directory(self._root)
             except OSError as error:
-                raise StoreError(f"{self._root}: cannot be made: {(error.strerror or '').lower()}") from None
+                raise self._cannot_be_made(error) from None
         return self._identity
+
+    def _cannot_be_made(self, error: OSError) -> StoreError:
+        reason = error.strerror or ""
+        return StoreError(f"{self._root}: cannot be made: {reason[:1].lower()}{reason[1:]}")
 
     def expect(self, identity: str) -> None:
         self._identity = identity
@@ -318,6 +323,11 @@ class DirectoryRepository:
         """Yield a temporary path and the target path for `key`. Afterwards sync the directory and remove the
         temporary file."""
         target = self._path(key)
+        try:
+            if not self._identity:
+                make_store_directory(self._root)
+        except OSError as error:
+            raise self._cannot_be_made(error) from None
         try:
             make_directories(target.parent)
         except (FileNotFoundError, NotADirectoryError) as error:

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Final
 
 from azimuth.cluster.node.settings import ClusterSettings
-from azimuth.cluster.runtime.settings.stores import differs_by_host, has_one_host, store_setting
+from azimuth.cluster.runtime.settings.stores import differs_by_host, has_one_host, on_this_host, store_setting
 from azimuth.cluster.system.config import ClusterConfig
 from azimuth.cluster.system.store_identity import adopt_directory, describe_absent, has_identity
 
@@ -62,6 +62,7 @@ class StoreWatch:
     def poll(self) -> None:
         """Begin a check now, and again after each `POLL_S`."""
         self._loop.call_later(POLL_S, self.poll)
+        self._remember_own_store()
         location, identity = self._watched()
         if not location or location in self._busy or (identity and "://" in location):
             return
@@ -70,6 +71,17 @@ class StoreWatch:
             self._adopt_bucket(location, partial(self._on_checked, location, identity))
         else:
             threading.Thread(target=self._check_directory, args=(location, identity), daemon=True).start()
+
+    def _remember_own_store(self) -> None:
+        """Make an encrypted cluster remember a scheduled store that only this host has, so that a key
+        rotation on another host does not overlook it."""
+        config = self._config()
+        snapshots, location = config.snapshots, config.snapshots.store_in(self._directory)
+        is_used = config.encryption and (snapshots.archive_days or snapshots.retention_days)
+        if is_used and self._settings.accepts_changes and differs_by_host(location, config, self._directory):
+            name = store_setting(on_this_host(location))
+            if name not in self._settings.values:
+                self._settings.set({name: ""})
 
     def _check_directory(self, location: str, identity: str) -> None:
         found: str | Exception

@@ -29,7 +29,7 @@ from azimuth.cluster.operations.platform import SERVE_S, ShardLost
 from azimuth.cluster.operations.progress import Progress
 from azimuth.cluster.operations.stop_writes import resume_writes
 from azimuth.cluster.raft.config import RaftConfig
-from azimuth.cluster.runtime.settings.schema import is_in_config, with_changes
+from azimuth.cluster.runtime.settings.schema import is_in_config
 from azimuth.cluster.system.config import (
     KEYS,
     NEW_KEY_FILE,
@@ -95,7 +95,6 @@ class UpOptions:
     preferred_region: str | None = None
     round_trip_ms: int | None = None
     modules: tuple[str, ...] = ()  # each a path and arguments
-    settings: Mapping[str, str] = field(default_factory=dict)  # cluster-wide ones, from a backup
     other_flags: Mapping[str, Any] = field(default_factory=dict)  # declared flags without a field, by name
 
     @classmethod
@@ -297,7 +296,6 @@ def plan(options: UpOptions) -> ClusterConfig:
         allow_unsafe_placement=bool(unsafe),
         tls=TLS_NAME if options.tls else "",
     ).with_values(options.config_values())
-    config = with_changes(config, options.settings)
     if options.encrypt is not None:
         config = replace(config, encryption=provider_for(options.encrypt, topology.cluster_id))
     if options.election_timeout_ms is None and durability == "journal":

@@ -10,6 +10,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
+from shlex import quote
 from typing import Final, NamedTuple
 
 from azimuth import __version__
@@ -22,7 +23,7 @@ from azimuth.cluster.archive.writer_records import list_conflicts
 from azimuth.cluster.backups.commands.catalog import SnapshotSet, keys_of, list_sets, load_set
 from azimuth.cluster.backups.commands.claims import revoke_abandoned
 from azimuth.cluster.backups.commands.data_files import WrappedKey, master_key_of
-from azimuth.cluster.backups.commands.known_stores import open_for_writing
+from azimuth.cluster.backups.commands.known_stores import locally_noted_stores, open_for_writing
 from azimuth.cluster.backups.commands.locations import open_repository
 from azimuth.cluster.backups.commands.rewrap import (
     SnapshotKey,
@@ -45,7 +46,14 @@ from azimuth.cluster.operations.topology_refresh import check_no_node_was_added
 from azimuth.cluster.operations.unfinished import ROTATION
 from azimuth.cluster.operations.upgrade import Upgraded, restart_each
 from azimuth.cluster.runtime.pb.admin_pb2 import KeysReply
-from azimuth.cluster.runtime.settings.stores import identity_at, is_inside, normalized, remembered_stores
+from azimuth.cluster.runtime.settings.stores import (
+    ON_HOST,
+    identity_at,
+    is_inside,
+    normalized,
+    on_this_host,
+    remembered_stores,
+)
 from azimuth.cluster.shard.settings import Values
 from azimuth.cluster.system.config import NEW_KEY_FILE, ClusterConfig, SnapshotSettings
 from azimuth.cluster.system.directory import expanded
@@ -230,8 +238,14 @@ def _check_snapshots(
     values, cluster_id = effective_values(launcher), config.topology.cluster_id
     if values is None:
         raise AzimuthError("the cluster's stores are unknown, because no node answers: keep all master keys")
+    values = {**locally_noted_stores(launcher), **values}
     for place, must_exist in _places(launcher, values, stores).items():
         try:
+            if place.startswith(ON_HOST):
+                raise ConfigError(
+                    "it is on another host. Copy its snapshots to a store that all hosts share, or delete "
+                    f"them, and run `azimuth snapshot schedule --store SHARED --forget-store {quote(place)}`"
+                )
             store = open_repository(place)
             if identity := identity_at(store.location, values):
                 store.expect(identity)
@@ -286,6 +300,9 @@ def _places(launcher: Launcher, values: Values, named: Sequence[str]) -> dict[st
     places = dict.fromkeys([current, configured, default], False)
     places[current] = "://" not in current and not is_inside(current, directory)
     for place, identity in remembered_stores(values).items():
+        if place.startswith(on_this_host()):
+            places.setdefault("/" + place.removeprefix(on_this_host()), False)
+            continue
         with suppress(OSError):
             if (
                 "://" not in place

@@ -1,7 +1,8 @@
 """Ends a run with a backup, which must restore to the right data with only the newest master key.
 
 The cluster is encrypted and saved while its clients write. Then its master key is rotated, the old key is
-deleted, and the snapshot is restored into a new cluster with another number of shards.
+deleted, and the snapshot is restored into a new cluster with another number of shards, where clients
+log in as before.
 """
 
 import time
@@ -61,15 +62,20 @@ class FinalRestore:
             try:
                 restore_set(self._store, SNAPSHOT, launcher, options, no_report)
                 (address,) = (it.client_address for it in launcher.topology.nodes if not it.journal_only)
-                restored = keys.in_other_cluster(lambda: dict.fromkeys(range(SLOT_COUNT), address))
+                config = launcher.config
+                authority = str(config.tls_in(launcher.directory) / "ca.crt") if config.tls else None
+                security = Security(logs_in=True, authority=authority)
+                restored = keys.in_other_cluster(lambda: dict.fromkeys(range(SLOT_COUNT), address), security)
                 if problem := restored.describe_differences():
                     return problem
-                return "" if _functions_at(address) == functions else "the function libraries differ"
+                return (
+                    "" if _functions_at(address, security) == functions else "the function libraries differ"
+                )
             except (AzimuthError, OSError, Lost) as error:
                 return str(error)
 
 
-def _functions_at(address: Address) -> object:
+def _functions_at(address: Address, security: Security) -> object:
     timeout_s, command = REPLY_S * slowness(), pack([word.encode() for word in LIST_FUNCTIONS])
-    with closing(Connection(address, timeout_s, Security())) as connection:
+    with closing(Connection(address, timeout_s, security)) as connection:
         return connection.exchange(command, 1, time.monotonic() + timeout_s)[0]

@@ -1,12 +1,16 @@
 """The settings in which a cluster remembers the location and the identity of each store that it has used."""
 
 import os
+import socket
 import zlib
 from pathlib import Path
+from typing import Final
 
 from azimuth.cluster.node.setting_names import STORE_PREFIX
 from azimuth.cluster.shard.settings import Values
 from azimuth.cluster.system.config import ClusterConfig
+
+ON_HOST: Final = "host://"  # followed by a host's name and a path: a store that only this host can reach
 
 
 def normalized(location: str) -> str:
@@ -22,6 +26,11 @@ def store_checksum(location: str) -> int:
 
 def store_setting(location: str) -> str:
     return STORE_PREFIX + normalized(location)
+
+
+def on_this_host(path: str = "/") -> str:
+    """Return the location by which the cluster remembers the store in this host's directory `path`."""
+    return f"{ON_HOST}{socket.gethostname()}{normalized(path)}"
 
 
 def remembered_stores(values: Values) -> dict[str, str]:
@@ -50,5 +59,5 @@ def is_inside(location: str, directory: Path) -> bool:
 
 def differs_by_host(location: str, config: ClusterConfig, directory: Path) -> bool:
     """Return whether each host has its own store at `location`, in its copy of the cluster's `directory`. No
-    identity fits all of those, so the cluster remembers none."""
+    identity fits all of those, so an encrypted cluster remembers each by its host, without one."""
     return is_inside(location, directory) and not has_one_host(config)

@@ -29,6 +29,7 @@ from azimuth.cluster.system.aws_client import AwsClient
 from azimuth.cluster.system.aws_errors import is_transient
 from azimuth.cluster.system.directory import expanded, make_directories, save_atomically
 from azimuth.cluster.system.text_files import decode_text
+from azimuth.cluster.system.volumes import check_exists, check_mounted
 from azimuth.cluster.wal.encryption import KEY_BYTES
 
 KINDS: Final = ("file", "kms", "command")
@@ -196,9 +197,12 @@ class FileProvider:
 
     def create(self) -> None:
         """Create the key file with one new master key. An existing file is left unchanged, so that its keys
-        are never lost. Raises KeyUnavailable."""
+        are never lost. Of its parents, only the default directory is created. Raises KeyUnavailable."""
         try:
-            make_directories(self._path.parent)
+            check_mounted(self._path.parent)
+            if self._path.parent == default_path("").parent:
+                make_directories(self._path.parent)
+            check_exists(self._path.parent)
         except OSError as error:
             raise self._unwritable(error) from None
         with self._locked():
@@ -247,8 +251,8 @@ class FileProvider:
             os.close(descriptor)
 
     def _unwritable(self, error: OSError) -> KeyUnavailable:
-        reason = (error.strerror or type(error).__name__).lower()
-        return KeyUnavailable(f"key file {self._path}: cannot be written: {reason}")
+        reason = error.strerror or type(error).__name__
+        return KeyUnavailable(f"key file {self._path}: cannot be written: {reason[0].lower()}{reason[1:]}")
 
     def _load(self) -> Sequence[bytes]:
         """Return the keys in the file, newest last. Raises KeyUnavailable if the file is unreadable or has no

@@ -5,11 +5,14 @@ import shutil
 
 import pytest
 
+from azimuth.cluster.backups.commands.catalog import load_set
+from azimuth.cluster.backups.commands.locations import open_repository
+from azimuth.cluster.backups.commands.snapshot_profile import open_profile
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.operations.platform import ShardLost
 from azimuth.cluster.shard.routing.slots import key_slot, ranges_of
 from azimuth.cluster.slot_moves.operations.move_slots import move_slots
-from tests.support.programs import run_azimuth
+from tests.support.programs import azimuth, run_azimuth
 from tests.support.running_cluster import RunningCluster
 from tests.support.waiting import wait_until
 
@@ -44,6 +47,9 @@ def test_surviving_copy_and_serving_shard_become_a_new_cluster(clusters, tmp_pat
         move_slots(launcher, old.admin, ranges_of(moved), "0002")
         for key in KEYS:
             old.try_until_acked(client, "SET", key, key)
+    azimuth(old, "acl", "apply", "open-access")
+    azimuth(old, "user", "create", "app", "--password-file", "-", stdin="0123456789abcdef")
+    azimuth(old, "parameters", "set", "timeout", "500")
     old.wait_caught_up()
     snapshot("salvage", "early", error="nothing is lost")
     snapshot("salvage", "early", "--from", "0002-002", error="in use by a running node")
@@ -68,7 +74,10 @@ def test_surviving_copy_and_serving_shard_become_a_new_cluster(clusters, tmp_pat
     assert all(it["salvaged"] for it in done["shards"])
     assert sum(it["keys"] for it in snapshot("verify", "offline")["shards"]) == len(KEYS)
 
-    new.up(shards=1, replicas=0)
+    profile = open_profile(load_set(open_repository(str(launcher.directory / "snapshots")), "offline"))
+    assert list(profile.access.users) == ["app"] and profile.settings["parameters.timeout"] == "500"
+
+    new.up(shards=1, replicas=0, encrypt=provider)
     store = launcher.directory / "snapshots"
     snapshot("restore", "rescued", "--store", store, directory=new.launcher.directory)
     with new.client() as client:

@@ -1,10 +1,10 @@
 """Gives the target of a restore the profile of the backup (backups/profile.py).
 
-1. A new cluster has its encryption, TLS and network rules in its first cluster.toml. An existing one that
-   lacks encryption or TLS is refused.
+1. A new cluster has encryption and TLS from its first start. An existing one that lacks them is refused.
 2. Logins are required before any data arrive. The restore cannot know a password of the backup's users, so it
-   logs in as a temporary user. In a new cluster that is the only user until the data are verified.
-3. Parameters follow the data, so that a memory limit evicts nothing before the data are verified.
+   logs in as a temporary user. In a new cluster that is the only user until everything else is restored.
+3. Settings follow the data, so that no network rule locks the restore out, and no memory limit evicts keys
+   before they are verified.
 4. An existing cluster keeps the users and settings that it has, and gains the others.
 """
 
@@ -16,6 +16,7 @@ from dataclasses import replace
 
 from azimuth.cluster.access.acl import ALL_PERMISSIONS, Access, User
 from azimuth.cluster.access.operations import change_access, read_access
+from azimuth.cluster.backups.commands.known_stores import note_locally
 from azimuth.cluster.backups.commands.restore.key_writer import RestoreFailed, Target
 from azimuth.cluster.backups.commands.restore.shard_link import Login
 from azimuth.cluster.backups.profile import PARAMETERS, ClusterProfile
@@ -25,8 +26,9 @@ from azimuth.cluster.control.local.up import UpOptions
 from azimuth.cluster.control.settings import change_settings
 from azimuth.cluster.errors import AzimuthError, ConfigError
 from azimuth.cluster.front.commands.parameters import MAXMEMORY
-from azimuth.cluster.node.setting_names import ALLOWED_COMMANDS, NETWORK_ALLOW, PARAMETER_PREFIX, STORE_PREFIX
+from azimuth.cluster.node.setting_names import NETWORK_ALLOW, PARAMETER_PREFIX
 from azimuth.cluster.operations.settings import NodeSettings
+from azimuth.cluster.runtime.settings.stores import is_inside, remembered_stores, store_setting
 from azimuth.cluster.system.config import ClusterConfig
 
 
@@ -40,7 +42,6 @@ def options_with(options: UpOptions, profile: ClusterProfile, shards: int) -> Up
         plain=plain or options.plain,
         tls=profile.tls or None if options.tls is None else options.tls,
         encrypt=options.encrypt or profile.key_provider or None,
-        settings=profile.settings_with(NETWORK_ALLOW, ALLOWED_COMMANDS),
         other_flags={**options.other_flags, **sentinel},
     )
 
@@ -127,11 +128,26 @@ def gaining_users(launcher: Launcher, backup: Access, login: Login | None) -> It
     replace_users(launcher, lambda current: _excluding(current, login))
 
 
+def _stores_with_same_key(launcher: Launcher, profile: ClusterProfile) -> dict[str, str]:
+    """Return the identity of each store whose backups need the master key of the restored cluster, so that
+    a rotation must reach it. A store in that cluster's directory is left out, because it starts anew."""
+    if not profile.key_provider or profile.key_provider != launcher.config.encryption:
+        return {}
+    stores = remembered_stores(profile.settings).items()
+    return {place: it for place, it in stores if "://" in place or not is_inside(place, launcher.directory)}
+
+
+def note_stores(launcher: Launcher, profile: ClusterProfile, source: str) -> None:
+    """List the store `source` of a restore and those of `profile` for rotations of a shared master key."""
+    with_source = replace(profile, settings={store_setting(source): "", **profile.settings})
+    for place, identity in _stores_with_same_key(launcher, with_source).items():
+        note_locally(launcher, place, identity)
+
+
 def gain_settings(launcher: Launcher, target: Target, profile: ClusterProfile, source_shards: int) -> None:
     """Commit the settings of `profile` that the cluster has never changed. Raises AzimuthError."""
     wanted = profile.settings_with(*PARAMETERS, NETWORK_ALLOW)
-    if profile.key_provider and profile.key_provider == launcher.config.encryption:
-        wanted |= profile.settings_with(STORE_PREFIX)  # a rotation of the shared key must reach these stores
+    wanted |= {store_setting(place): it for place, it in _stores_with_same_key(launcher, profile).items()}
     if not wanted or launcher.config.durability == "async":
         return
     with launcher.admin() as admin:

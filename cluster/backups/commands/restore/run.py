@@ -289,9 +289,11 @@ def restore_set(
     sources = snapshot_sources(store, name, [own or "", *key_providers], report)
     profile = profile or open_profile(found, own or "", *key_providers)
     options = options and protection.options_with(options, profile, len(sources))
-    return restore_sources(
+    done = restore_sources(
         sources, launcher, options, report, login, begin, may_pause=may_pause, profile=profile
     )
+    protection.note_stores(launcher, profile, store.location)
+    return done
 
 
 def seed_set(
@@ -306,6 +308,7 @@ def seed_set(
     sources = snapshot_sources(store, name, [launcher.config.encryption, profile.key_provider], report)
     check_planned_has(f"snapshot {name}", needed_by(source.manifest for source in sources), launcher)
     _seed(sources, launcher, done, report, profile.access)
+    protection.note_stores(launcher, profile, store.location)
     return done
 
 

@@ -7,6 +7,7 @@ state that a primary's engine once had, also where damaged records hid that entr
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 
+from azimuth.cluster.access import acl
 from azimuth.cluster.archive.marks import MarkFormat, MarkKind
 from azimuth.cluster.errors import WalCorrupt
 from azimuth.cluster.migration import record
@@ -46,6 +47,7 @@ class History:
     marked_ms: int = 0  # Unix time of the last time mark, if the log is archived
     stop_reason: str = ""  # why the next entry cannot be used, although the log has it
     following: record.Record = field(default_factory=record.Record)  # of a live migration
+    access: acl.Access = field(default_factory=acl.Access)  # the newest users
     reported_incomplete: str = ""  # why the data are incomplete, according to a shard that serves
 
     def incomplete_reason(self, slots: Iterable[str]) -> str:
@@ -59,6 +61,8 @@ class History:
         self.modules = modules.highest(self.modules, dict(base.modules))
         self.engine_versions = set()
         self.following = record.decode(bytes.fromhex(base.following)) if base.following else record.Record()
+        if base.access:
+            self._note_users(bytes.fromhex(base.access))
         if base.moves:
             self._note_slots(bytes.fromhex(base.moves))
 
@@ -88,6 +92,8 @@ class History:
                 self.marked_ms = 0 if mark.kind is MarkKind.LAST else mark.time_ms
         elif entry.kind is EntryKind.SLOTS:
             self._note_slots(payload)
+        elif entry.kind is EntryKind.CONTROL:
+            self._note_users(payload)
         elif entry.kind is EntryKind.LOAD:
             first, manifest = decode_load(payload)
             self.start_from(manifest, lambda: (it.payload for it in self._entries(first, entry.index - 1)))
@@ -99,6 +105,9 @@ class History:
         elif record_in_noop(entry) is NoopRecord.SETTINGS and modules.PREFIX.encode() in payload:
             self._note_modules(payload, shard)
         self.index, self.term = entry.index, entry.term
+
+    def _note_users(self, data: bytes) -> None:
+        self.access = max(self.access, acl.decode(data), key=lambda access: access.version)
 
     def _note_slots(self, data: bytes) -> None:
         slots = decode_record(data)

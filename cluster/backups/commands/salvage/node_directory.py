@@ -23,7 +23,9 @@ from azimuth.cluster.errors import AzimuthError, ConfigError, NewerFormat, Snaps
 from azimuth.cluster.node.data_directory.files import BAD_NAME, SNAPSHOTS_NAME, UNENCRYPTED_WAL_NAME, WAL_NAME
 from azimuth.cluster.runtime.process_setup import leave_no_core
 from azimuth.cluster.runtime.storage.data_directory import has_encrypted_log
+from azimuth.cluster.shard.settings import SettingsRecord, decode_local
 from azimuth.cluster.shard.snapshot.manifest import DATA_SUFFIX, MANIFEST_SUFFIX, Snapshot, decode
+from azimuth.cluster.shard.snapshot.store import SETTINGS_NAME
 from azimuth.cluster.system.security.master_keys import provider_of
 from azimuth.cluster.system.security.node_keys import NAME as KEYS_NAME
 from azimuth.cluster.system.security.node_keys import read_wrapped
@@ -58,6 +60,7 @@ class Copy:
     written_ms: int = 0  # Unix time at which the data end, approximately
     known_index: int = 0  # the last entry that the node is known to have had
     damage: list[str] = field(default_factory=list)
+    settings: SettingsRecord = field(default_factory=SettingsRecord)
 
     @property
     def rank(self) -> tuple[int, int]:
@@ -135,6 +138,8 @@ class _NodeDirectory:
             raise NothingToSalvage(
                 f"{self._path}: no data can be read there: {'; '.join(damage) or 'it has none'}"
             )
+        with suppress(OSError, ValueError):  # a node also takes a damaged file for empty
+            best.settings = decode_local(b"".join(self._file(SETTINGS_NAME).pieces()), cluster_id).record
         return best
 
     def _follow_log(self, copy: Copy, name: str) -> None:

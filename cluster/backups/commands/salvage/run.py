@@ -14,13 +14,15 @@ import time
 from collections.abc import Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field, replace
+from functools import reduce
 from pathlib import Path
 
+from azimuth.cluster.access import acl
 from azimuth.cluster.az.topology import ShardSpec
 from azimuth.cluster.backups.commands import catalog
 from azimuth.cluster.backups.commands.catalog import Piece, Report, SnapshotSet
 from azimuth.cluster.backups.commands.create import STATUS_TIMEOUT_S, download_shard, join_reasons
-from azimuth.cluster.backups.commands.data_files import DataFile, make_key
+from azimuth.cluster.backups.commands.data_files import DataFile, make_key, seal
 from azimuth.cluster.backups.commands.salvage.history import History
 from azimuth.cluster.backups.commands.salvage.node_directory import (
     Copy,
@@ -31,12 +33,15 @@ from azimuth.cluster.backups.commands.salvage.node_directory import (
 )
 from azimuth.cluster.backups.commands.salvage.shard_file import Replayer, with_more_slots
 from azimuth.cluster.backups.commands.salvage.slots import SlotPlan, plan_slots
+from azimuth.cluster.backups.commands.snapshot_profile import profile_from
 from azimuth.cluster.backups.commands.store import DirectoryRepository, SnapshotRepository
+from azimuth.cluster.backups.profile import ClusterProfile
 from azimuth.cluster.control.admin_client import AdminClient
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.errors import AzimuthError, ConfigError
 from azimuth.cluster.operations.cluster_status import primaries_by_shard
 from azimuth.cluster.operations.node_status import NodeStatus
+from azimuth.cluster.shard.settings import SettingsRecord, decode_record
 from azimuth.cluster.system.valkey.binary import find_engine
 from azimuth.cluster.system.valkey.modules import find_modules
 from azimuth.cluster.system.valkey.trial import identify_modules
@@ -224,6 +229,17 @@ class _Salvage:
 
     # -- storing the snapshot --
 
+    def _profile(self, copies: Sequence[Copy]) -> ClusterProfile:
+        """Return the profile with the newest users and settings of the `copies` and the nodes that answer."""
+        users, records = [it.history.access for it in copies], [it.settings for it in copies]
+        if self._admin is not None:
+            for node, reply in self._admin.settings(sorted(self._statuses), STATUS_TIMEOUT_S).items():
+                users.append(acl.decode(self._admin.access(node).record))
+                records.append(decode_record(reply.record))
+        access = max(users, key=lambda it: it.version)
+        values = reduce(SettingsRecord.merged, records).values
+        return profile_from(self._config, access, values) if self._config else ClusterProfile(access, values)
+
     def _make_replayer(self) -> Replayer:
         config, options = self._config, self._options
         binary = find_engine(options.engine or (config.engine_path if config else None))
@@ -265,6 +281,7 @@ class _Salvage:
                 tuple(pieces),
                 wrapped,
                 join_reasons(incomplete),
+                profile=catalog.StoredProfile(seal(self._profile(copies).encode(), keys)),
             )
             catalog.check_pieces(found)
             catalog.publish(store, found)
