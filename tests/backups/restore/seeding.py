@@ -1,5 +1,6 @@
 """Seeds the directory of a new cluster from a snapshot, without starting its nodes."""
 
+from azimuth.cluster.access.acl import Access
 from azimuth.cluster.backups.commands.catalog import no_report
 from azimuth.cluster.backups.commands.restore import new_cluster
 from azimuth.cluster.backups.commands.restore.new_cluster import ShardFile, Source
@@ -15,5 +16,7 @@ def seed(launcher: Launcher, wanted: UpOptions, *sources: Source) -> list[ShardF
     config = plan(wanted)
     check_provider(config.encryption)
     launcher.create(config)
-    files, _ = new_cluster.seed(launcher, sources, lambda scratch, label, functions: None, no_report)
+    files, _ = new_cluster.seed(
+        launcher, sources, lambda scratch, label, functions: None, no_report, Access()
+    )
     return list(files.values())

@@ -4,6 +4,7 @@ from functools import partial
 
 import pytest
 
+from azimuth.cluster.access.acl import Access
 from azimuth.cluster.backups.commands.catalog import no_report
 from azimuth.cluster.backups.commands.restore import new_cluster, run
 from azimuth.cluster.backups.commands.restore.key_writer import RestoreFailed
@@ -27,7 +28,9 @@ def seed_two_files(tmp_path, monkeypatch):
         key = record(0, name.encode(), strings(b"v"))
         (tmp_path / name).write_bytes(rdb_file(11, key, b"\xfe\2", key))
         sources.append(run.file_source(tmp_path / name))
-    return partial(new_cluster.seed, launcher, sources, partial(run.inspect_file, plain=True), no_report)
+    return partial(
+        new_cluster.seed, launcher, sources, partial(run.inspect_file, plain=True), no_report, Access()
+    )
 
 
 def test_several_files_with_several_databases_are_merged(seed_two_files):
