@@ -16,6 +16,7 @@ Read the files in this order:
 | command_filter.py | our part of a command, with scope.py, renewals.py, libraries.py and indexes.py |
 | emulations.py | the engine's equivalents of the commands of Redis 8, besides cluster/shard/rewrites.py |
 | applier.py | executing batches on the engine, and keeping failed ones out of the log |
+| spool.py | a new copy, until it is complete |
 | data_loss.py | whether a new copy may replace the data |
 | completeness.py | whether the data are incomplete, for status, snapshots and the archive |
 | lag.py | the source's own offset, for the status and for promotion |

@@ -28,7 +28,11 @@ def check_source_kept_data(
     its server lacks some of the applied writes, and has kept less than half of the keys. A replica cannot
     tell how many keys its primary has kept, so its copy of an unrelated stream is always refused.
     """
-    if not (old.replication_id and old.has_keys):
+    if not old.has_keys:
+        return
+    if old.is_mixed:  # it has no position to compare
+        if server is not None and server.run_id != old.run_id and 2 * server.keys < old.source_keys:
+            raise _data_loss(f"its key count fell from {old.source_keys:,} to {server.keys:,}")
         return
     if replication_id == old.replication_id and offset >= old.offset:  # an old disk keeps the id
         return

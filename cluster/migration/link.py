@@ -34,8 +34,8 @@ class ServerState(NamedTuple):
 
 
 class CopyCommand(NamedTuple):
-    """A command that recreates a key of the source's RDB file, or a part of one. Expiry times must be
-    absolute, and keys that have already expired must be included."""
+    """A command that recreates a key of the source's RDB file, or a part of one. A key's first command
+    must replace it. Expiry times must be absolute, and keys that have already expired must be included."""
 
     database: int
     key: bytes
@@ -133,6 +133,20 @@ class Link(Protocol):
         ...
 
 
+class SpoolFile(Protocol):
+    """A temporary file for the batches of one copy. `on_done` is called from the event loop."""
+
+    def append(self, commands: Sequence[CopyCommand], on_done: Callable[[OSError | None], None]) -> None: ...
+
+    def read_next(self, on_done: Callable[[Sequence[CopyCommand] | OSError], None]) -> None:
+        """Read the oldest batch that has not been read yet."""
+        ...
+
+    def close(self) -> None:
+        """Delete the file."""
+        ...
+
+
 class Links(Protocol):
     """The services that a node needs to follow other servers."""
 
@@ -140,6 +154,8 @@ class Links(Protocol):
         """Connect to the primary that now serves `source`, and send `PSYNC replication_id offset+1`. If the
         position has no replication id, send `PSYNC ? -1`."""
         ...
+
+    def new_spool_file(self) -> SpoolFile: ...
 
     def convert_restore(self, words: Sequence[bytes]) -> Sequence[Sequence[bytes]]:
         """Return commands that the engine accepts and that have the effect of the source's RESTORE command

@@ -7,6 +7,7 @@
 3. An entry that changes the state is proposed only when all batches are committed and no reader runs. So no
    command of a source comes after a promotion in the log.
 4. A request ends with NotLeader if the node stops being primary. It may still commit, and can be repeated.
+5. While a source has no complete copy, every member refuses reads.
 
 Requests are generators, like the readers. `_poll` resumes them after each event and on a timer.
 """
@@ -27,7 +28,7 @@ from azimuth.cluster.migration.completeness import (
     why_ended_incomplete,
     why_incomplete,
 )
-from azimuth.cluster.migration.errors import CannotFollow, describe
+from azimuth.cluster.migration.errors import describe
 from azimuth.cluster.migration.indexes import definition_queries
 from azimuth.cluster.migration.link import Links
 from azimuth.cluster.migration.record import Definition, Position, Record, State, decode
@@ -40,8 +41,10 @@ from azimuth.cluster.node.part import Part
 from azimuth.cluster.raft.messages import EntryKind
 from azimuth.cluster.search.service import Search
 from azimuth.cluster.shard.replica_host import Serving
+from azimuth.cluster.shard.stream import decode_header
 
 POLL_US: Final = 50_000
+ENGINE_POLL_US: Final = 5_000
 OnDone = Callable[[AzimuthError | None], None]
 Request = Generator[None]
 
@@ -75,6 +78,7 @@ class Migration(Part):
         self._is_changing = False  # a request has stopped the readers to change the record
         self._is_stopping = False
         self._other_refusal = ""
+        self._copied_offset = 0  # an engine that has applied the stream up to here has the complete copies
         self._is_poll_scheduled = self._is_timer_set = False
 
     # -- the record ----------------------------------------------------------------------------------------
@@ -82,7 +86,7 @@ class Migration(Part):
     def restore(self, encoded: str, engine: Engine | None) -> None:
         """Start from the record in a snapshot's manifest, which is in hex or empty."""
         self.close()
-        self._engine = engine
+        self._engine, self._copied_offset = engine, 0
         self._use(decode(bytes.fromhex(encoded)) if encoded else Record())
 
     @property
@@ -96,20 +100,49 @@ class Migration(Part):
         record = self.record
         if not record.is_active:
             return why_ended_incomplete(record.reason)
-        missing = (number for number in self._needed() if not record.positions[number].replication_id)
-        return why_incomplete(record.reason, (record.definition.sources[number].name for number in missing))
+        return why_incomplete(record.reason, self._sources_without_copy())
+
+    def _sources_without_copy(self) -> list[str]:
+        sources, positions = self.record.definition.sources, self.record.positions
+        return [sources[number].name for number in self._needed() if not positions[number].replication_id]
+
+    @property
+    def is_replacing(self) -> bool:
+        """Whether this primary is replacing keys with those of a new copy, which only it has. That does not
+        count while its engine refuses them, which may last for ever."""
+        is_stuck = self._applier is None or self._applier.problem
+        return not is_stuck and any(reader.is_replacing for reader in self._readers)
 
     def on_record_entry(self, new: Record) -> None:
         self._use(self.record.after_entry(new))
 
     def on_effects_entry(self, payload: bytes) -> None:
-        self.record = self.record.after_effects(payload)
+        before, self.record = self.record, self.record.after_effects(payload)
+        if self.record is not before and _have_copies(self.record) != _have_copies(before):
+            self._copied_offset = decode_header(payload)[2]
+            self._update_read_refusal()
+
+    def _update_read_refusal(self) -> None:
+        context, refusal = self._context, ""
+        if self.record.is_active and (names := self._sources_without_copy()):
+            refusal = f"{why_incomplete('', names)}: see `azimuth replication status`"
+        elif context.read_refusal and not context.is_primary and self._is_engine_behind():
+            context.replica.poll_offset()
+            context.host.call_later(ENGINE_POLL_US, self._update_read_refusal)
+            return
+        if refusal != context.read_refusal:
+            context.read_refusal = refusal
+            self._clients.publish_state()
+
+    def _is_engine_behind(self) -> bool:
+        return self._engine is not None and self._context.replica.applied_offset < self._copied_offset
 
     def _use(self, record: Record) -> None:
         self.record = record
         if self._engine is not None and record.is_active != self._is_import_mode:
             self._is_import_mode = record.is_active
             self._engine.set_import_mode(record.is_active)
+        self._update_read_refusal()
         self._update_refusal()
 
     def refuse_writes(self, reason: str) -> None:
@@ -347,7 +380,8 @@ class Migration(Part):
             if record.state is State.STOPPED and not force:
                 raise self._refused(f"has stopped following: {record.reason}")
             for number in self._needed():
-                if not record.positions[number].replication_id:
+                position = record.positions[number]
+                if not (position.replication_id or (force and position.is_mixed)):
                     raise self._refused(
                         f"has no complete copy of {record.definition.sources[number].name}. `azimuth "
                         "replication cancel` keeps the keys that were copied so far"
@@ -412,7 +446,8 @@ class Migration(Part):
         assert applier is not None
         names = sorted({name for position in record.positions for name in position.libraries})
         for number, old in enumerate(record.positions):
-            yield from applier.execute([pack(record.marker(number, old._replace(replication_id="")))])
+            position = old._replace(replication_id="", has_keys=False)
+            yield from applier.execute([pack(record.marker(number, position))])
         yield from applier.execute([pack([b"FLUSHALL"])])
         self.on_indexes_changed()
         if names:
@@ -427,7 +462,7 @@ class Migration(Part):
         `decide` returns None if there is nothing to change, or raises. It is also called before the readers
         are stopped, so that a refused request does not interrupt a copy.
         """
-        while self._is_changing:
+        while self._is_changing or (first is None and self.is_replacing):
             yield
         if decide() is None:
             return
@@ -598,11 +633,10 @@ class Migration(Part):
 
     def _poll_readers(self) -> None:
         for reader in self._readers:
-            try:
-                reader.poll()
-            except CannotFollow as error:
-                self._stop(f"{reader.source.name}: {error}")
-                return
+            reader.poll()
+        failure = next((reader.failure for reader in self._readers if reader.failure), "")
+        if failure and not self.is_replacing:
+            self._stop(failure)
 
     def _poll_requests(self) -> None:
         for entry in list(self._requests):
@@ -642,6 +676,10 @@ class Migration(Part):
 
     def on_indexes_changed(self) -> None:
         self._search.definitions.review()
+
+
+def _have_copies(record: Record) -> list[bool]:
+    return [bool(position.replication_id) for position in record.positions]
 
 
 def _why_behind(status: SourceStatus) -> str:

@@ -57,6 +57,11 @@ class Position(NamedTuple):
     libraries: tuple[bytes, ...] = ()  # the names of its function libraries; only on the first shard
     omissions: tuple[str, ...] = ()  # descriptions of the data that the last copy has left out
 
+    @property
+    def is_mixed(self) -> bool:
+        """Whether a new copy has replaced only some keys of a complete one."""
+        return self.has_keys and not self.replication_id
+
 
 class State(Enum):
     NONE = "none"  # the shard has never followed

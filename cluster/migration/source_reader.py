@@ -3,12 +3,15 @@
 1. Commands of the stream are committed in one transaction with the position after them.
 2. Before a copy changes any key, a position without a replication id is committed. A copy that is interrupted
    therefore starts again, on whichever node is primary then. Its last batch sets the source's position.
-3. Deleting a source's keys takes several batches, but it can be repeated. The position moves only afterwards.
-4. A copy from a server that may lack applied writes replaces nothing (data_loss.py). The source's key count
+3. Any copy but the first is spooled to the disk until it is complete (spool.py). It then overwrites the keys
+   one by one and needs the source no more. Even if that is interrupted, a key of both copies still exists.
+4. Deleting a source's keys takes several batches, but it can be repeated. The position moves only afterwards.
+5. A copy from a server that may lack applied writes replaces nothing (data_loss.py). The source's key count
    is committed with the position for that decision.
 """
 
-from collections.abc import Collection, Generator, Iterator, Sequence
+from collections.abc import Callable, Collection, Generator, Iterator, Sequence
+from contextlib import closing
 from functools import partial
 from typing import Final, Protocol
 
@@ -21,9 +24,10 @@ from azimuth.cluster.migration.errors import CannotFollow, describe
 from azimuth.cluster.migration.indexes import Indexes, records_definitions
 from azimuth.cluster.migration.lag import Lag
 from azimuth.cluster.migration.libraries import Libraries
-from azimuth.cluster.migration.link import Links
+from azimuth.cluster.migration.link import CopyCommand, Links
 from azimuth.cluster.migration.record import Position, Record
 from azimuth.cluster.migration.scope import Scope
+from azimuth.cluster.migration.spool import Spool, SpoolFailed
 from azimuth.cluster.migration.status import Phase, SourceStatus
 from azimuth.cluster.migration.stream_parser import StreamParser, with_selects
 from azimuth.cluster.node.psync.replication_id import is_same_shard
@@ -70,6 +74,7 @@ class SourceReader:
         self.source = host.record.definition.sources[number]
         self.position = host.record.positions[number]  # in the engine; may not be committed yet
         self.lag = Lag(host)
+        self.failure = ""  # why the migration must stop
         self._scope = scope
         self._host = host
         self._applier = applier
@@ -82,13 +87,27 @@ class SourceReader:
         self._phase = Phase.CONNECTING
         self._problem = ""
         self._copy_started_us = 0
+        self._copies, self._copy_reason = self.position.copies, self.position.copy_reason  # also spooled ones
         self._acknowledged: Position | None = None
         self._task = self._run()
 
+    @property
+    def is_replacing(self) -> bool:
+        """Whether closing this reader would leave the keys of two copies mixed."""
+        return self._phase is Phase.REPLACING and not self.failure
+
     def poll(self) -> None:
-        """Do the work that is possible now. Raises CannotFollow if the migration must stop."""
+        """Do the work that is possible now, or set `failure`."""
+        if not self.failure:
+            try:
+                self._poll()
+            except CannotFollow as error:
+                self.failure = f"{self.source.name}: {error}"
+                self.close()
+
+    def _poll(self) -> None:
         connection = self._connection
-        if connection is not None and connection.failed_because:
+        if connection is not None and connection.failed_because and not self.is_replacing:
             raise CannotFollow(connection.failed_because)
         next(self._task)
         connection, committed = self._connection, self._host.record.positions[self.number]
@@ -96,7 +115,10 @@ class SourceReader:
             return
         self.lag.poll(connection.link)
         self.lag.compare(committed, connection.replication_id)
-        if committed.replication_id == connection.replication_id and committed != self._acknowledged:
+        is_streaming = (
+            self._phase is Phase.STREAMING and committed.replication_id == connection.replication_id
+        )
+        if is_streaming and committed != self._acknowledged:
             self._acknowledged = committed
             connection.link.acknowledge(committed.offset)
 
@@ -110,11 +132,13 @@ class SourceReader:
         server = connection.server if connection else None
         status = SourceStatus.of(self.source, committed)._replace(
             phase=self._phase,
+            copies=self._copies,
+            copy_reason=self._copy_reason,
             source_offset=self.lag.source_offset,
             lag_ms=self.lag.lag_ms,
             problem=self._applier.problem or self._problem or (server.problem if server else ""),
         )
-        if self._phase is not Phase.COPYING or connection is None:
+        if self._phase not in (Phase.COPYING, Phase.REPLACING) or connection is None:
             return status
         return status._replace(
             copied_bytes=connection.read_bytes,
@@ -213,15 +237,16 @@ class SourceReader:
             if segment.changes_indexes:
                 self._host.on_indexes_changed()
 
-    def _delete_keys(self, databases: Sequence[int]) -> Iterator[None]:
-        """Delete the keys that came from this source in `databases`, and keep those of other sources."""
+    def _delete_keys(self, databases: Sequence[int], kept: Spool | None = None) -> Iterator[None]:
+        """Delete the keys that came from this source in `databases`, except those in `kept`."""
         for database in databases:
             cursor = b"0"
             while True:
                 scan = [(database, pack([b"SCAN", cursor, b"COUNT", b"%d" % SCAN_KEYS]))]
                 replies = yield from self._applier.execute(with_selects(scan, self._scope.databases))
                 cursor, keys = replies[-1]
-                if ours := [key for key in keys if self._scope.owns(key)]:
+                ours = [key for key in keys if self._scope.owns(key)]
+                if ours := [key for key in ours if kept is None or not kept.has_key(database, key)]:
                     unlink = [(database, pack([b"UNLINK", *ours]))]
                     yield from self._applier.execute(with_selects(unlink, self._scope.databases))
                 if cursor == b"0":
@@ -232,24 +257,67 @@ class SourceReader:
     def _copy(self, connection: Connection, offset: int, earlier_problem: str) -> Generator[None, None, bool]:
         """Replace this source's keys with those of its RDB file, which is at `offset` of its stream. Returns
         False if the link breaks first."""
-        has_begun = False
-        while True:
-            end = connection.copy_end
-            if end is None and connection.broken_because:
+        while connection.copy_end is None and (connection.broken_because or not connection.copied):
+            if connection.broken_because:
                 return False
-            if not has_begun and (connection.copied or end is not None):
-                self._check_not_emptied(connection, offset)
-                yield from self._applier.exclusively(self._begin_copy(connection, earlier_problem))
-                has_begun = True
-            elif connection.copied:
-                yield from self._applier.exclusively(self._apply_copied(connection))
-            elif end is not None:
-                connection.written_offset = offset
-                yield from self._applier.exclusively(
-                    self._finish_copy(connection.replication_id, offset, end)
-                )
-                return True
             yield
+        self._check_not_emptied(connection, offset)
+        self._copy_reason = self._why_copy(connection, earlier_problem)
+        self._copies += 1
+        self._log.info("following_copy_started", source=self.source.name, reason=self._copy_reason)
+        if not self.position.copies:
+            yield from self._give_up_position()
+            end = yield from self._receive(connection, self._apply_copied)
+        else:
+            with closing(Spool(self._links.new_spool_file(), self._host.wake)) as spool:
+                try:
+                    if (end := (yield from self._receive(connection, spool.append))) is not None:
+                        yield from self._replace_keys(spool, end)
+                except SpoolFailed as error:
+                    connection.on_broken(f"the disk of this shard's primary cannot hold a new copy: {error}")
+                    return False
+        if end is None:
+            return False
+        connection.written_offset = offset
+        yield from self._applier.exclusively(self._finish_copy(connection.replication_id, offset, end))
+        return True
+
+    def _receive(
+        self, connection: Connection, store: Callable[[Sequence[CopyCommand]], Iterator[None]]
+    ) -> Generator[None, None, CopyEnd | None]:
+        """Pass this shard's part of the copy to `store`. Returns None if the link breaks before its end."""
+        databases = self._scope.databases
+        while (end := connection.copy_end) is not None or not connection.broken_because:
+            if end is not None and not connection.copied:
+                return end
+            commands = [command for command in connection.take_copied() if self._scope.owns(command.key)]
+            for database, key, _ in commands:
+                if database >= databases:
+                    subject = f"the key{describe(b'', [key])}"
+                    raise CannotFollow(missing_database(subject, database, databases))
+            if commands:
+                yield from store(commands)
+            if connection.copied or connection.copy_end is not None:
+                self._host.wake()
+            yield
+        return None
+
+    def _replace_keys(self, spool: Spool, end: CopyEnd) -> Iterator[None]:
+        """Delete the keys that the complete copy in `spool` lacks, and overwrite the others."""
+        if self._scope.is_first_shard:
+            self._libraries().replace(end.libraries)  # only to raise CannotFollow before anything changes
+        self._phase = Phase.REPLACING
+        yield from self._give_up_position()
+        if self._scope.has_slots:
+            yield from self._applier.exclusively(self._delete_keys(range(self._scope.databases), spool))
+        while spool.unread_batches:
+            yield from self._apply_copied((yield from spool.read_next()))
+        if self._indexes is not None:
+            yield from self._applier.exclusively(self._drop_indexes(self._indexes))
+
+    def _drop_indexes(self, indexes: Indexes) -> Iterator[None]:
+        yield from self._applier.execute([pack(indexes.drop_all())])
+        self._host.on_indexes_changed()
 
     def _check_not_emptied(self, connection: Connection, offset: int) -> None:
         is_empty = connection.copy_end is not None and not connection.copy_end.has_keys
@@ -261,40 +329,33 @@ class SourceReader:
         if server is not None and holds_data and not self._host.is_newly_named(old):
             check_source_kept_writes(old, connection.written_offset, copy_id, offset, server)
 
-    def _begin_copy(self, connection: Connection, earlier_problem: str) -> Iterator[None]:
+    def _why_copy(self, connection: Connection, earlier_problem: str) -> str:
         old = self.position
         if not old.copies:
-            reason = ""
-        elif not old.replication_id:
-            reason = f"the previous copy was interrupted ({earlier_problem or 'by a failover or restart'})"
-        elif old.replication_id == connection.replication_id:
-            reason = f"the source's backlog no longer reaches offset {old.offset} (see repl-backlog-size)"
-        else:
-            reason = f"the source has restarted or failed over, and its backlog lacks offset {old.offset}"
-        self._log.info("following_copy_started", source=self.source.name, reason=reason)
-        yield from self._execute(
-            [], Position(copies=old.copies + 1, copy_reason=reason, libraries=old.libraries)
-        )
-        if old.copies and self._scope.is_only_source:
-            yield from self._applier.execute([pack([b"FLUSHALL"])])
-        elif old.copies and self._scope.has_slots:
-            yield from self._delete_keys(range(self._scope.databases))
-        if old.copies:
-            if self._indexes is not None:
-                yield from self._applier.execute([pack(self._indexes.drop_all())])
-            self._host.on_indexes_changed()
+            return ""
+        if not old.replication_id:
+            return f"the previous copy was interrupted ({earlier_problem or 'by a failover or restart'})"
+        if old.replication_id == connection.replication_id:
+            return f"the source's backlog no longer reaches offset {old.offset} (see repl-backlog-size)"
+        return f"the source has restarted or failed over, and its backlog lacks offset {old.offset}"
 
-    def _apply_copied(self, connection: Connection) -> Iterator[None]:
-        commands, databases, copied = [], self._scope.databases, connection.take_copied()
-        self._host.expect_work(copied[-1].cost)  # only the last one can exceed the size of a batch
-        for database, key, words in copied:
-            if not self._scope.owns(key):
-                continue
-            if database >= databases:
-                raise CannotFollow(missing_database(f"the key{describe(b'', [key])}", database, databases))
-            commands.append((database, pack(words)))
-        if commands:
-            yield from self._applier.execute(with_selects(commands, databases))
+    def _give_up_position(self) -> Iterator[None]:
+        """Commit a position without a replication id, after which all members refuse reads."""
+        old = self.position
+        position = Position(
+            copies=self._copies, copy_reason=self._copy_reason, has_keys=old.has_keys, libraries=old.libraries
+        )
+        yield from self._applier.exclusively(self._execute([], position))
+        while self._host.record.positions[self.number] != self.position:
+            yield
+
+    def _apply_copied(self, copied: Sequence[CopyCommand]) -> Iterator[None]:
+        def apply() -> Iterator[None]:
+            self._host.expect_work(copied[-1].cost)  # only the last one can exceed the size of a batch
+            commands = [(database, pack(words)) for database, _, words in copied]
+            yield from self._applier.execute(with_selects(commands, self._scope.databases))
+
+        return self._applier.exclusively(apply())
 
     def _finish_copy(self, replication_id: str, offset: int, end: CopyEnd) -> Iterator[None]:
         libraries = self._libraries()

@@ -15,6 +15,7 @@ class MigrationRefused(AzimuthError):
 class Phase(Enum):
     CONNECTING = "connecting"  # also while the migration is not running, or this node is not the primary
     COPYING = "copying"
+    REPLACING = "replacing"  # the keys, with those of a new copy that has arrived completely
     STREAMING = "streaming"
 
 
@@ -27,6 +28,7 @@ class SourceStatus(NamedTuple):
     copies: int  # the number of full copies that were begun
     copy_reason: str  # why the last copy was needed; "" for the first
     omissions: tuple[str, ...]  # descriptions of the data that the last copy has left out
+    is_mixed: bool  # see `Position.is_mixed`
     # Only the primary knows the remaining fields.
     source_offset: int | None = None  # the highest offset that the source is known to have reached
     lag_ms: int | None = None  # the age of the oldest known write that is not committed here; 0 if none
@@ -47,6 +49,7 @@ class SourceStatus(NamedTuple):
             copies=committed.copies,
             copy_reason=committed.copy_reason,
             omissions=committed.omissions,
+            is_mixed=committed.is_mixed,
         )
 
 

@@ -70,6 +70,7 @@ class NodeContext(ABC):
         self.committed_log = CommittedLog(self)
         self.ledger: Ledger = PythonLedger()  # replaced by that of the native path
         self.installing = False  # a snapshot is replacing the log and data, and all input is ignored
+        self.read_refusal = ""  # why the data must not be read (migration/manager.py)
         self.file_due_us = 0  # see `awaits_file`
         self._generation = 0  # counts installed snapshots, to cancel timers set before one
         self.handoff_manager: HandoffManager | None = None

@@ -19,7 +19,14 @@ UNWRITTEN_US_MAX: Final = 2_000_000
 
 
 class Transfers:
-    def __init__(self, context: NodeContext, health: HealthMonitor, settings: Callable[[], Values]) -> None:
+    def __init__(
+        self,
+        context: NodeContext,
+        health: HealthMonitor,
+        settings: Callable[[], Values],
+        is_replacing_copy: Callable[[], bool],
+    ) -> None:
+        self._is_replacing_copy = is_replacing_copy
         self._context = context
         self._health = health
         self._settings = settings
@@ -31,6 +38,8 @@ class Transfers:
         """Start a planned failover to the member `to`, and return the target. If `to` is None, the most
         caught-up healthy member with an engine is chosen. `reason` is logged for `azimuth events`. Raises
         ValueError if the failover cannot start."""
+        if self._is_replacing_copy() and reason not in ("shutdown", "slow_disk"):
+            raise ValueError("the primary is loading a new copy of its source, which only it has: try later")
         to = self._choose_successor(to)
         self._context.replica.drain_and_transfer(to, reason)
         return to

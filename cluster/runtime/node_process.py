@@ -54,6 +54,7 @@ from azimuth.cluster.front.session.native_client import Acceptor, SessionOwner
 from azimuth.cluster.front.session.session import Session
 from azimuth.cluster.migration.process.admin import MigrationAdmin
 from azimuth.cluster.migration.process.links import SourceLinks
+from azimuth.cluster.migration.process.spool_file import TemporarySpoolFile
 from azimuth.cluster.node import Node, NodeSettings, SnapshotSetup
 from azimuth.cluster.node.data_directory.files import LOG_TIMES_NAME, SNAPSHOTS_NAME
 from azimuth.cluster.node.native_handoff import enable_handoff
@@ -452,6 +453,9 @@ class NodeProcess:
             self._binary,
             [one.file for one in self.modules],
             self.node.migration,
+            lambda: TemporarySpoolFile(
+                self.data, lambda: self.snapshots.free_bytes() - self.snapshots.reserve_bytes()
+            ),
             lambda: DEFAULT_FORMAT if self.engine is None else self.engine.format,
         )
         self.replication = MigrationAdmin(self.node, links)

@@ -55,6 +55,9 @@ class SearchHost:
     def has_valkey_search(self) -> bool:
         return self.has_command("ft.search") and not self.can_record_definitions()
 
+    def read_refusal(self) -> str:
+        return self._context.read_refusal
+
     def is_serving(self) -> bool:
         return not self._context.installing and self.served_term() is not None
 

@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final, Protocol
 
-from azimuth.cluster.errors import Err, TryAgain
+from azimuth.cluster.errors import Err, Loading, TryAgain
 from azimuth.cluster.front.protocol.module_commands import SEARCH_READS
 from azimuth.cluster.search.memory import MEMORY_DELAY, NO_MEMORY, TOO_LARGE, SearchMemory
 from azimuth.cluster.search.messages import FILTER_DELAY, Message, ShardAnswer, ShardDelay, ShardQuery
@@ -55,6 +55,7 @@ class ShardQueriesHost(Protocol):
     def has_foreign_keys(self) -> bool: ...
     def is_move_stalled(self) -> bool: ...
     def awaits_slots(self) -> bool: ...
+    def read_refusal(self) -> str: ...
     def is_paused_for_move(self) -> bool: ...
     def has_valkey_search(self) -> bool: ...
 
@@ -120,6 +121,8 @@ class ShardQueries:
             host.send(sender, ShardDelay(query.number, reason))
         elif not _only_reads(query.words) or not _only_reads(query.expiry_check):
             host.send(sender, ShardAnswer(query.number, (), b"", Err("Not a search command").resp()))
+        elif query.reads_documents and (refusal := host.read_refusal()):
+            host.send(sender, ShardAnswer(query.number, (), b"", Loading(refusal).resp()))
         elif (held := self._held.get(key)) is not None:
             held.until_us = host.now_us() + HELD_US
             if reason := self._why_wait(query, is_postponed=held.is_postponed):

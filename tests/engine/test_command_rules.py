@@ -52,7 +52,7 @@ class EntryPoints:
         self._scripts = Scripts(dict, lambda: table)
         self._library = self._scripts.library_for_engine(LIBRARY)
         scope = Scope(Source("source"), [(0, SLOT_COUNT - 1)], 1, is_first_shard=True)
-        links = SourceLinks(Mock(), Path(), (), Mock())
+        links = SourceLinks(Mock(), Path(), (), Mock(), Mock())
         self._filter = CommandFilter(scope, table, links, Mock(), publishes=False)
 
     def python(self, words):

@@ -4,6 +4,7 @@ from tests.mutants import Mutant
 
 PACKAGE = "cluster/migration/"
 NODE = "tests/node/migration/test_following.py::"
+NEW_COPY = "tests/node/migration/test_new_copy.py::"
 STREAM = "tests/node/migration/test_stream.py::"
 SIM = "tests/sim/test_following.py::test_cluster_equals_its_sources_at_every_position"
 MUTANTS = (
@@ -32,16 +33,16 @@ MUTANTS = (
     Mutant(
         why="a new copy keeps keys that the source has deleted",
         file=PACKAGE + "source_reader.py",
-        old="if old.copies and self._scope.is_only_source:\n            yield from self._applier.execute(",
-        new="if old.copies and self._scope.is_only_source:\n            list(",
+        old="        if self._scope.has_slots:\n",
+        new="        if False:\n",
         test=NODE + "test_copy_starts_again_after_a_failover_and_leaves_no_old_key",
     ),
     Mutant(
         why="an interrupted copy is followed by the stream from the old position",
         file=PACKAGE + "source_reader.py",
-        old="Position(copies=old.copies + 1,",
-        new="old._replace(copies=old.copies + 1,",
-        test=NODE + "test_copy_starts_again_after_a_failover_and_leaves_no_old_key",
+        old="        position = Position(\n",
+        new="        position = old._replace(\n",
+        test=NEW_COPY + "test_failover_while_keys_are_replaced_loses_no_key_of_both_copies",
     ),
     Mutant(
         why="one source shard's FLUSHALL deletes the keys of the others",
@@ -76,7 +77,7 @@ MUTANTS = (
     Mutant(
         why="a source that has lost its data erases the copy",
         file=PACKAGE + "source_reader.py",
-        old="                self._check_not_emptied(connection, offset)\n",
+        old="        self._check_not_emptied(connection, offset)\n",
         new="",
         test=NODE + "test_source_that_comes_back_empty_does_not_erase_the_copy",
     ),

@@ -58,7 +58,7 @@ from azimuth.cluster.front.session.reply_queue import BlockingCommand, Effect
 from azimuth.cluster.front.session.restore import RESTORES, RestoreConverter
 from azimuth.cluster.front.session.search_commands import FLUSHES, SearchCommands
 from azimuth.cluster.front.session.sender import Sender
-from azimuth.cluster.front.session.stale_commands import maybe_hold_if_stale
+from azimuth.cluster.front.session.stale_commands import check_data_are_complete, maybe_hold_if_stale
 from azimuth.cluster.front.session.state_commands import (
     STATE_COMMANDS,
     StateChange,
@@ -232,6 +232,7 @@ class Dispatcher:
             return
         if maybe_hold_if_stale(host, self._pipeline, command, spec):
             return
+        check_data_are_complete(host, command, spec, readonly=self._client.readonly)
         counts_entries = spec.full_name in slow_log.LENGTHS and not host.is_forwarding
         if counts_entries and self._sender.may_count_log_entries(spec) is None:
             self._pipeline.wait_for_primary(command)

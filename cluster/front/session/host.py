@@ -306,6 +306,11 @@ class EngineHost(SessionHost, Protocol):
         ...
 
     @property
+    def read_refusal(self) -> str:
+        """Why this node's data must not be read, or "" if they may be."""
+        ...
+
+    @property
     def write_refusal(self) -> str:
         """Why the shard's primary refuses writes, or "" if it accepts them."""
         ...

@@ -14,7 +14,7 @@ from functools import partial
 from typing import Final
 
 from azimuth.cluster.access.engine_users import OnReply
-from azimuth.cluster.errors import ClusterDown, CrossSlot, Err, ExecAbort, NoPermission, ReplyError
+from azimuth.cluster.errors import ClusterDown, CrossSlot, Err, ExecAbort, Loading, NoPermission, ReplyError
 from azimuth.cluster.front.clients.client_state import Client
 from azimuth.cluster.front.commands.disk_full import check_disk_space
 from azimuth.cluster.front.commands.slot_scan import SlotScan
@@ -306,10 +306,12 @@ class TransactionCommands:
             return
         try:
             route = host.route(transaction.slot, write=transaction.writes, readonly=self._client.readonly)
+            node = host.engine_host
+            if node is not None and node.read_refusal and route in (Route.PRIMARY, Route.REPLICA):
+                raise Loading(node.read_refusal)
         except ReplyError:
             self.discard()
             raise
-        node = host.engine_host
         awaits_move = (
             node is not None
             and node.blocks_writes_to_any_key

@@ -59,7 +59,8 @@ class CatchUpWaiter:
         lag = total(lags) if sources else None
         is_closer = lag is not None and (self._least_lag is None or lag < self._least_lag)
         is_source_saving = any(source["phase"] == "waiting" for source in sources)
-        if is_closer or copied_bytes > self._copied_bytes or is_source_saving:
+        is_replacing = any(source["phase"] == "replacing" and not source["problem"] for source in sources)
+        if is_closer or copied_bytes > self._copied_bytes or is_source_saving or is_replacing:
             self._waiter.deadline.extend()
         if is_closer or report["state"] == "copying":
             self._least_lag = lag

@@ -23,7 +23,6 @@ from azimuth.cluster.migration.commands.report import (
     Report,
     describe,
     goals_of,
-    has_complete_copy,
     has_reached,
     lag_text,
     omission_warnings,
@@ -74,7 +73,7 @@ def promote(
     report = describe(primaries)
     if report["state"] == "promoted":
         return Promotion(report, was_needed=False)
-    _check_promotable(report, force=False)
+    _check_promotable(report, primaries, force=False)
     if (source := target.source()).refused:
         raise ConfigError(f"{source.reason}. Nothing was promoted")
     check_hash_fields(source, f"Nothing was promoted; {FORCE}")
@@ -119,10 +118,13 @@ def promote(
 
 def promote_by_force(target: Target, on_progress: Progress) -> Promotion:
     """Promote every shard with the data that it has, without contacting the source. Raises AzimuthError."""
-    before = describe(target.wait_for_primaries())
+    while any(it.phase == "replacing" and not it.problem for it in _sources(target.wait_for_primaries())):
+        on_progress("waiting until the new copy has replaced the old keys")
+        time.sleep(POLL_S)
+    before = describe(primaries := target.wait_for_primaries())
     if before["state"] == "promoted":
         return Promotion(before, was_needed=False)
-    _check_promotable(before, force=True)
+    _check_promotable(before, primaries, force=True)
     _promote_shards(target, before["id"], on_progress, force=True)
     known = "" if before["lag_bytes"] is None else f" (at the last contact: {lag_text(before)})"
     warning = f"writes that had not arrived from the source are missing{known}"
@@ -130,11 +132,11 @@ def promote_by_force(target: Target, on_progress: Progress) -> Promotion:
     return Promotion(describe(target.wait_for_primaries()), warnings=warnings)
 
 
-def _check_promotable(report: Report, *, force: bool) -> None:
+def _check_promotable(report: Report, primaries: Primaries, *, force: bool) -> None:
     states = {shard["state"] for shard in report["shards"]}
     if report["state"] == "none" or states & {"none", "cancelled"}:
         raise ConfigError(f"nothing to promote ({summary(report)})")
-    has_copy = has_complete_copy(report)
+    has_copy = all(source.has_copy or source.is_mixed for source in _sources(primaries))
     if report["state"] == "stopped" and not (force and has_copy):
         raise ConfigError(f"the migration has stopped in {report['reason']}. {options_after_stop(report)}")
     if force and not has_copy:

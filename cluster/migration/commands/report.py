@@ -125,7 +125,7 @@ def _describe_source(source: admin_pb2.SourceProgress, goals: Goals | None) -> R
         source_offset = (
             goal.offset if goal is not None and goal.continues(source.replication_id, source.offset) else None
         )
-    is_copying = source.phase in ("waiting", "copying") or not source.has_copy
+    is_copying = source.phase in ("waiting", "copying", "replacing") or not source.has_copy
     lag_bytes = None if is_copying or source_offset is None else max(0, source_offset - source.offset)
     lag_ms = source.lag_ms if source.HasField("lag_ms") else None
     copied = min(source.copied_fraction, 0.999) if is_copying else 1.0
@@ -197,6 +197,8 @@ def summary(report: Report) -> str:
     if state == "copying":
         sources = [each for shard in report["shards"] for each in shard["sources"]]
         again = next((f" again ({it['copy_reason']})" for it in sources if it["copy_reason"]), "")
+        if any(each["phase"] == "replacing" for each in sources):
+            return f"copying from {source}{again}: replacing the old keys"
         if all(each["phase"] != "copying" for each in sources):
             return f"copying from {source}{again}: waiting for its snapshot"
         left = "" if report["eta_s"] is None else f", about {duration_text(report['eta_s'])} left"

@@ -9,6 +9,7 @@
 * deletion_check.py: holds back deletions that may be part of a resharding.
 * link.py: the replication protocol (PSYNC) towards one source shard.
 * copy.py: converts the RDB file of a full copy to commands.
+* spool_file.py: the temporary file of a copy that replaces an earlier one.
 * links.py: creates the links that the node (cluster/migration) asks for.
 * survey.py: reads the state of all shards of the source, and pauses its writes.
 * admin.py: the admin requests behind `azimuth replication`.

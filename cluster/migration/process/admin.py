@@ -107,6 +107,7 @@ class MigrationAdmin:
             name=source.name,
             slots=slots_text(slots_of(defined)),
             has_copy=source.has_copy,
+            is_mixed=source.is_mixed,
             replication_id=source.replication_id,
             offset=source.offset,
             copies=source.copies,
@@ -123,7 +124,9 @@ class MigrationAdmin:
                 source_offset=source.source_offset,
                 lag_ms=source.lag_ms,
                 copied_bytes=source.copied_bytes,
-                copied_fraction=link.copied_fraction if source.phase is Phase.COPYING else 0,
+                copied_fraction=link.copied_fraction
+                if source.phase in (Phase.COPYING, Phase.REPLACING)
+                else 0,
                 copy_ms=source.copy_ms,
                 problem="" if link.is_waiting else source.problem,
                 refused=link.was_refused,
@@ -150,7 +153,7 @@ class MigrationAdmin:
         counters = {
             "following_stopped": int(is_stopped),
             "following_links_down": sum(bool(it.problem) or it.phase == "connecting" for it in sources),
-            "following_links_copying": sum(it.phase in ("waiting", "copying") for it in sources),
+            "following_links_copying": sum(it.phase in ("waiting", "copying", "replacing") for it in sources),
             "following_full_copies": sum(it.copies for it in sources),
         }
         if all(it.phase == "streaming" and it.HasField("source_offset") for it in sources):

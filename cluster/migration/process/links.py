@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Final
 
 from azimuth.cluster.az.topology import SlotRange, Topology, redis_shard_id
-from azimuth.cluster.migration.link import Link, LinkEvents
+from azimuth.cluster.migration.link import Link, LinkEvents, SpoolFile
 from azimuth.cluster.migration.manager import Migration
 from azimuth.cluster.migration.process.config import SourceConfig, decode_config
 from azimuth.cluster.migration.process.copy import CopyDecoder
@@ -49,12 +49,14 @@ class SourceLinks:
         binary: Path,
         modules: Sequence[ModuleFile],
         migration: Migration,
+        new_spool_file: Callable[[], SpoolFile],
         engine_format: Callable[[], EngineFormat] = lambda: DEFAULT_FORMAT,
     ) -> None:
         """`binary` and `modules` are those of the node's engine, and read the source's index definitions.
         `migration` commits the addresses that the links learn. Values are converted to `engine_format()`."""
         self._engine_format = engine_format
         self.states: dict[str, LinkState] = defaultdict(LinkState)  # by the source shard's name
+        self.new_spool_file = new_spool_file
         self._topology = topology
         self._load_indexes = partial(load_index_records, binary, modules)
         self._settings = ("", b"")  # the id and the connection of the migration that `_discovery` is for

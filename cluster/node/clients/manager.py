@@ -651,6 +651,10 @@ class Clients(Part):
         return self._unblock_queue.is_busy and self.is_failing_over
 
     @property
+    def read_refusal(self) -> str:
+        return self._context.read_refusal
+
+    @property
     def is_failing_over(self) -> bool:
         return self._context.replica.draining_to not in (None, self.node_id)
 
@@ -1008,7 +1012,7 @@ class Clients(Part):
             holds_commands=context.installing
             or not context.users.lanes_open
             or self.now_us() >= self._staleness.expiry_us
-            or (self.forwarder is None and self._clocks.is_ahead_of_leader)
+            or (self.forwarder is None and (self._clocks.is_ahead_of_leader or bool(context.read_refusal)))
             or context.roster.was_removed
             or self._dismisses  # only Python closes a connection together with a reply
             or replica.draining_to is not None

@@ -911,7 +911,7 @@ class ReplicationStatus(_message.Message):
     def __init__(self, state: _Optional[str] = ..., id: _Optional[str] = ..., url: _Optional[str] = ..., started_ms: _Optional[int] = ..., reason: _Optional[str] = ..., sources: _Optional[_Iterable[_Union[SourceProgress, _Mapping]]] = ...) -> None: ...
 
 class SourceProgress(_message.Message):
-    __slots__ = ("name", "slots", "has_copy", "replication_id", "offset", "copies", "copy_reason", "phase", "address", "source_offset", "lag_ms", "copied_bytes", "copied_fraction", "copy_ms", "problem", "refused", "omissions")
+    __slots__ = ("name", "slots", "has_copy", "replication_id", "offset", "copies", "copy_reason", "is_mixed", "phase", "address", "source_offset", "lag_ms", "copied_bytes", "copied_fraction", "copy_ms", "problem", "refused", "omissions")
     NAME_FIELD_NUMBER: _ClassVar[int]
     SLOTS_FIELD_NUMBER: _ClassVar[int]
     HAS_COPY_FIELD_NUMBER: _ClassVar[int]
@@ -919,6 +919,7 @@ class SourceProgress(_message.Message):
     OFFSET_FIELD_NUMBER: _ClassVar[int]
     COPIES_FIELD_NUMBER: _ClassVar[int]
     COPY_REASON_FIELD_NUMBER: _ClassVar[int]
+    IS_MIXED_FIELD_NUMBER: _ClassVar[int]
     PHASE_FIELD_NUMBER: _ClassVar[int]
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
     SOURCE_OFFSET_FIELD_NUMBER: _ClassVar[int]
@@ -936,6 +937,7 @@ class SourceProgress(_message.Message):
     offset: int
     copies: int
     copy_reason: str
+    is_mixed: bool
     phase: str
     address: str
     source_offset: int
@@ -946,7 +948,7 @@ class SourceProgress(_message.Message):
     problem: str
     refused: bool
     omissions: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, name: _Optional[str] = ..., slots: _Optional[str] = ..., has_copy: _Optional[bool] = ..., replication_id: _Optional[str] = ..., offset: _Optional[int] = ..., copies: _Optional[int] = ..., copy_reason: _Optional[str] = ..., phase: _Optional[str] = ..., address: _Optional[str] = ..., source_offset: _Optional[int] = ..., lag_ms: _Optional[int] = ..., copied_bytes: _Optional[int] = ..., copied_fraction: _Optional[float] = ..., copy_ms: _Optional[int] = ..., problem: _Optional[str] = ..., refused: _Optional[bool] = ..., omissions: _Optional[_Iterable[str]] = ...) -> None: ...
+    def __init__(self, name: _Optional[str] = ..., slots: _Optional[str] = ..., has_copy: _Optional[bool] = ..., replication_id: _Optional[str] = ..., offset: _Optional[int] = ..., copies: _Optional[int] = ..., copy_reason: _Optional[str] = ..., is_mixed: _Optional[bool] = ..., phase: _Optional[str] = ..., address: _Optional[str] = ..., source_offset: _Optional[int] = ..., lag_ms: _Optional[int] = ..., copied_bytes: _Optional[int] = ..., copied_fraction: _Optional[float] = ..., copy_ms: _Optional[int] = ..., problem: _Optional[str] = ..., refused: _Optional[bool] = ..., omissions: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class ReplicationRequest(_message.Message):
     __slots__ = ("action", "id", "connection", "sources", "started_ms", "force", "discard", "reason")
@@ -988,19 +990,21 @@ class ReplicationReply(_message.Message):
     def __init__(self, accepted: _Optional[bool] = ..., reason: _Optional[str] = ..., may_retry: _Optional[bool] = ..., source: _Optional[_Union[SourceReply, _Mapping]] = ...) -> None: ...
 
 class SourceRequest(_message.Message):
-    __slots__ = ("connection", "preflight", "pause_ms", "unpause")
+    __slots__ = ("connection", "preflight", "pause_ms", "unpause", "refuse_writes")
     CONNECTION_FIELD_NUMBER: _ClassVar[int]
     PREFLIGHT_FIELD_NUMBER: _ClassVar[int]
     PAUSE_MS_FIELD_NUMBER: _ClassVar[int]
     UNPAUSE_FIELD_NUMBER: _ClassVar[int]
+    REFUSE_WRITES_FIELD_NUMBER: _ClassVar[int]
     connection: bytes
     preflight: bool
     pause_ms: int
     unpause: bool
-    def __init__(self, connection: _Optional[bytes] = ..., preflight: _Optional[bool] = ..., pause_ms: _Optional[int] = ..., unpause: _Optional[bool] = ...) -> None: ...
+    refuse_writes: bool
+    def __init__(self, connection: _Optional[bytes] = ..., preflight: _Optional[bool] = ..., pause_ms: _Optional[int] = ..., unpause: _Optional[bool] = ..., refuse_writes: _Optional[bool] = ...) -> None: ...
 
 class SourceServer(_message.Message):
-    __slots__ = ("slots", "address", "info", "primary_address", "primary_info", "primary_problem", "output_buffer_limit", "silent_addresses")
+    __slots__ = ("slots", "address", "info", "primary_address", "primary_info", "primary_problem", "output_buffer_limit", "silent_addresses", "refuses_writes", "refusal_problem")
     SLOTS_FIELD_NUMBER: _ClassVar[int]
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
     INFO_FIELD_NUMBER: _ClassVar[int]
@@ -1009,6 +1013,8 @@ class SourceServer(_message.Message):
     PRIMARY_PROBLEM_FIELD_NUMBER: _ClassVar[int]
     OUTPUT_BUFFER_LIMIT_FIELD_NUMBER: _ClassVar[int]
     SILENT_ADDRESSES_FIELD_NUMBER: _ClassVar[int]
+    REFUSES_WRITES_FIELD_NUMBER: _ClassVar[int]
+    REFUSAL_PROBLEM_FIELD_NUMBER: _ClassVar[int]
     slots: str
     address: str
     info: str
@@ -1017,7 +1023,9 @@ class SourceServer(_message.Message):
     primary_problem: str
     output_buffer_limit: str
     silent_addresses: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, slots: _Optional[str] = ..., address: _Optional[str] = ..., info: _Optional[str] = ..., primary_address: _Optional[str] = ..., primary_info: _Optional[str] = ..., primary_problem: _Optional[str] = ..., output_buffer_limit: _Optional[str] = ..., silent_addresses: _Optional[_Iterable[str]] = ...) -> None: ...
+    refuses_writes: bool
+    refusal_problem: str
+    def __init__(self, slots: _Optional[str] = ..., address: _Optional[str] = ..., info: _Optional[str] = ..., primary_address: _Optional[str] = ..., primary_info: _Optional[str] = ..., primary_problem: _Optional[str] = ..., output_buffer_limit: _Optional[str] = ..., silent_addresses: _Optional[_Iterable[str]] = ..., refuses_writes: _Optional[bool] = ..., refusal_problem: _Optional[str] = ...) -> None: ...
 
 class SourceReply(_message.Message):
     __slots__ = ("accepted", "reason", "servers", "addresses", "known_ids", "refused")

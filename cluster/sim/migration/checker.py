@@ -4,6 +4,9 @@ The effects are replayed as a replica would apply them. At each position marker,
 the source's keys of its slots, with the values and expiry times that they had at that position. This finds a
 command that was applied twice or skipped, a key that expired early, half a transaction, and keys that an
 interrupted copy left behind, even if a later copy repaired the damage.
+
+While a new copy replaces the old one, a key that the source has always had must never be missing, because the
+source could be lost at that moment.
 """
 
 from collections.abc import Callable, Sequence
@@ -32,12 +35,17 @@ def check_effects(
     db.fed = True
     db.newer = True  # after an upgrade, a slot move restores the newer engine's dumps
     last: dict[int, Data] = {}  # the shard's keys of each source at its last marker
+    lasting: dict[int, set[tuple[int, bytes]]] = {}  # for each source whose copy is being replaced
     for words, _ in cut_whole(effects) or ():
         name = words[0].lower()
         if name == b"spublish" and words[1].startswith(CHANNEL_PREFIX):
             number, fields = msgpack.unpackb(words[2], use_list=False)
             source, position = sources[number], Position(*fields)
             last[number] = _part(data_of(db), source.has_key)
+            if position.replication_id:
+                lasting.pop(number, None)
+            elif has_caught_up:  # a cancelled migration deletes all keys
+                lasting[number] = set(last[number]).intersection(*filter(None, source.history.values()))
             wanted = source.history.get((position.replication_id, position.offset))
             where = f"at offset {position.offset} of {source.spec.name}"
             if position.replication_id and wanted is None:
@@ -50,6 +58,8 @@ def check_effects(
             data.HANDLERS[b"set"](db, [b"SET", *words[2:]])
         elif name in data.HANDLERS:
             data.HANDLERS[name](db, words)
+            if lasting and (lost := set[tuple[int, bytes]]().union(*lasting.values()) - data_of(db).keys()):
+                return Violation(MIGRATION_DIFFERS, min(lost)[1].decode(), "it is missing during a new copy")
     for number, source in enumerate(sources) if has_caught_up else ():
         if found := _compare(last.get(number, {}), _part(source.data, owns), "at the promotion"):
             return found

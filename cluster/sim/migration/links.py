@@ -5,13 +5,15 @@ affect these links, so a deposed primary keeps receiving its source's stream.
 """
 
 import random
+from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 
-from azimuth.cluster.migration.link import LinkEvents
+from azimuth.cluster.migration.link import CopyCommand, LinkEvents
 from azimuth.cluster.migration.record import Definition, Position, Source
 from azimuth.cluster.sim.migration.source import SimSource
 
+SPOOL_DELAY_US = 500
 After = Callable[[int, Callable[[], None]], None]  # schedules a callback in the node's process
 
 
@@ -24,11 +26,30 @@ class SimLinks:
     def open(self, definition: Definition, source: Source, position: Position, events: LinkEvents) -> SimLink:
         return SimLink(self._sources[source], position, events, self._after, self._rng)
 
+    def new_spool_file(self) -> SimSpoolFile:
+        return SimSpoolFile(self._after)
+
     def convert_restore(self, words: Sequence[bytes]) -> Sequence[Sequence[bytes]]:
         return [words]
 
     def libraries_in(self, payload: bytes) -> Sequence[bytes]:
         raise ValueError("the model has no functions")
+
+
+class SimSpoolFile:
+    def __init__(self, after: After) -> None:
+        self._after = after
+        self._batches = deque[Sequence[CopyCommand]]()
+
+    def append(self, commands: Sequence[CopyCommand], on_done: Callable[[OSError | None], None]) -> None:
+        self._batches.append(commands)
+        self._after(SPOOL_DELAY_US, partial(on_done, None))
+
+    def read_next(self, on_done: Callable[[Sequence[CopyCommand] | OSError], None]) -> None:
+        self._after(SPOOL_DELAY_US, partial(on_done, self._batches.popleft()))
+
+    def close(self) -> None:
+        self._batches.clear()
 
 
 class SimLink:

@@ -158,8 +158,10 @@ class SimSource:
         commands = []
         for (database, key), (expiry, value) in sorted(self.data.items()):
             kind, content = msgpack.unpackb(value)
-            restore = [b"RESTORE", key, b"%d" % (expiry or 0), move.MAGIC + value, b"ABSTTL"]
-            parts = [[b"RPUSH", key, item] for item in content] if kind == b"list" else [restore]
+            restore = [b"RESTORE", key, b"%d" % (expiry or 0), move.MAGIC + value, b"ABSTTL", b"REPLACE"]
+            parts = [restore]
+            if kind == b"list":
+                parts = [[b"DEL", key], *([b"RPUSH", key, item] for item in content)]
             commands += [CopyCommand(database, key, words) for words in parts]
         return commands, self._selected or 0
 

@@ -4,6 +4,7 @@ import hiredis
 
 from azimuth.cluster.migration.link import CopyCommand
 from azimuth.cluster.migration.record import Definition, Source
+from azimuth.cluster.sim.migration.links import SimSpoolFile
 from tests.support.node_world import World
 
 PASSWORD = b"secret-of-the-source"
@@ -68,6 +69,9 @@ class Links:
     def open(self, definition, source, position, events):
         self._opened.append(Link(self._member, definition, source, position, events))
         return self._opened[-1]
+
+    def new_spool_file(self):
+        return SimSpoolFile(self._member.host.after)
 
     def convert_restore(self, words):
         if words[3] == b"unreadable":

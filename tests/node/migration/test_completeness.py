@@ -18,7 +18,7 @@ def reason(world):
     return found.pop()
 
 
-def test_data_are_incomplete_until_every_source_is_copied_and_during_a_new_copy():
+def test_data_are_incomplete_until_every_source_is_copied_but_not_while_a_new_copy_arrives():
     world = FollowingWorld(HALVES)
     assert reason(world) == ""
     world.follow().link(0).copy(LOW)
@@ -27,7 +27,7 @@ def test_data_are_incomplete_until_every_source_is_copied_and_during_a_new_copy(
     assert reason(world) == ""
     world.link(0).events.on_broken("closed")
     world.link(0).begin_copy([LOW], offset=5_000)
-    assert reason(world) == "the copy of low is incomplete"
+    assert reason(world) == ""
 
 
 def test_mark_outlasts_a_cancel_and_a_failover_until_the_data_are_accepted():

@@ -190,6 +190,7 @@ def test_transaction_that_was_queued_before_the_start_is_refused():
     client.call("SET", "k", "v")
     world.follow()
     assert text_code(client.call("EXEC")) == "READONLY"
+    world.link().copy()
     assert world.call("DBSIZE") == 0
 
 
@@ -269,10 +270,9 @@ def test_copy_starts_again_after_a_failover_and_leaves_no_old_key():
     world.run(50_000)
     assert "backlog no longer reaches offset 100" in world.status().sources[0].copy_reason
     world.fail_over()
-    assert world.link().position.replication_id == ""
+    assert world.link().position[:2] == (ID, 100)
     world.link().copy("new", offset=6_000)
     assert world.call("KEYS", "*") == [b"new"]
-    assert "interrupted" in world.status().sources[0].copy_reason
 
 
 @pytest.mark.parametrize(("replication_id", "offset"), [(OTHER_ID, 500), (ID, 0)])

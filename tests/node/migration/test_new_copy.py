@@ -1,0 +1,131 @@
+"""A shard keeps its complete copy of a source until a new one has arrived, and serves no incomplete one."""
+
+import errno
+
+import pytest
+
+from azimuth.cluster.migration import connection
+from azimuth.cluster.migration.link import ServerState
+from azimuth.cluster.migration.record import State
+from azimuth.cluster.migration.status import Phase
+from azimuth.cluster.sim.migration.links import SimSpoolFile
+from tests.node.migration.sources import HALVES, HIGH, ID, LOW, OTHER_ID, FollowingWorld
+from tests.support.node_world import text, text_code
+
+SECOND = 1_000_000
+KEYS = [f"{{{LOW}}}{number}" for number in range(20)]
+
+
+@pytest.fixture(autouse=True)
+def one_key_per_batch(monkeypatch):
+    monkeypatch.setattr(connection, "BATCH_BYTES", 50)
+
+
+def copying_again(world, keys):
+    """Let the first source's copy of `KEYS` and "{b}gone" be followed by most of a copy of `keys`."""
+    link = world.link()
+    link.copy(*KEYS, "{b}gone")
+    world.run_until(lambda: link.acknowledged == link.offset)
+    link.events.on_broken("connection reset")
+    link = world.link()
+    link.events.on_server_state(ServerState("first run", len(keys)))
+    link.begin_copy(keys, offset=5_000)
+    world.run(SECOND // 4)
+    return link
+
+
+def replacing(world):
+    link = copying_again(world, [*KEYS, "{b}new"])
+    link.events.on_copy_finished([], 0, has_keys=True)
+    world.run_until(lambda: world.primary().node.migration.record.positions[0].is_mixed)
+    return link
+
+
+def count(world, *keys):
+    return world.call("EXISTS", *keys)
+
+
+def test_old_data_are_served_and_can_be_promoted_while_a_new_copy_arrives():
+    world = FollowingWorld().follow()
+    link = copying_again(world, ["{b}new", KEYS[0]])
+    assert (count(world, *KEYS, "{b}gone"), count(world, "{b}new"), link.acknowledged) == (21, 0, None)
+    link.events.on_broken("the source is lost")
+    assert world.ask("promote", "first", SECOND, force=True) == ""
+    assert world.call("DBSIZE") == 21 and not world.primary().node.migration.incomplete_reason
+
+
+@pytest.mark.parametrize("event", ["on_broken", "on_failed"])
+def test_copy_that_has_arrived_replaces_the_keys_without_its_source(event):
+    world = FollowingWorld().follow()
+    getattr(replacing(world).events, event)("the source is lost")
+    with pytest.raises(ValueError, match="loading a new copy"):
+        world.primary().node.transfers.start_on_request(None)
+    assert world.ask("promote", "first", SECOND, force=True) == ""
+    assert (count(world, *KEYS, "{b}new"), count(world, "{b}gone")) == (21, 0)
+    assert not world.primary().node.migration.incomplete_reason
+
+
+def test_stop_of_another_source_waits_until_the_keys_are_replaced():
+    world = FollowingWorld(HALVES).follow()
+    high = world.link(1)
+    high.copy(HIGH, replication_id=OTHER_ID)
+    replacing(world)
+    high.events.on_failed("a key cannot be read")
+    world.run_until(lambda: world.status().state is State.STOPPED)
+    assert world.status().sources[0].offset == 5_000 and world.call("DBSIZE") == 22
+
+
+@pytest.mark.parametrize("on_replica", [False, True])
+def test_every_read_sees_one_of_the_two_copies_or_is_refused(on_replica):
+    world = FollowingWorld().follow()
+    link = copying_again(world, [*KEYS, "{b}new"])
+    member = next(it for it in world.members.values() if (it is not world.primary()) == on_replica)
+    client, seen = world.client(member), []
+    client.call("READONLY")
+    link.events.on_copy_finished([], 0, has_keys=True)
+    while seen[-1:] != [[None, b"1"]]:
+        reply = client.call("MGET", "{b}gone", "{b}new")
+        if (outcome := text_code(reply) or reply) not in seen[-1:]:
+            seen.append(outcome)
+    assert seen in ([[b"1", None], "LOADING", [None, b"1"]], ["LOADING", [None, b"1"]])
+
+
+def test_failover_while_keys_are_replaced_loses_no_key_of_both_copies():
+    world = FollowingWorld().follow()
+    replacing(world)
+    world.run(3_000)
+    world.fail_over()
+    assert world.link().position.is_mixed and text_code(count(world, *KEYS)) == "LOADING"
+    world.link().events.on_server_state(ServerState("restarted", 1))
+    world.link().copy("only", replication_id=OTHER_ID)
+    world.run_until(lambda: world.status().state is State.STOPPED)
+    assert "fell from 21 to 1" in world.status().reason
+    assert world.ask("promote", "first", SECOND, force=True) == ""
+    assert count(world, *KEYS) == 20 and world.primary().node.migration.incomplete_reason
+
+
+def test_full_disk_keeps_the_old_copy_and_is_reported(monkeypatch):
+    full = OSError(errno.ENOSPC, "No space left on device")
+    monkeypatch.setattr(SimSpoolFile, "append", lambda file, commands, on_done: on_done(full))
+    world = FollowingWorld().follow()
+    assert copying_again(world, ["{b}new"]).is_closed
+    source = world.status().sources[0]
+    assert "cannot hold a new copy: No space left" in source.problem and source.phase is Phase.CONNECTING
+    assert (source.replication_id, world.call("DBSIZE")) == (ID, 21)
+
+
+@pytest.mark.parametrize("plain", [False, True])
+def test_reads_are_refused_during_the_first_copy(plain):
+    world = FollowingWorld(plain=plain)
+    asked = next(it for it in world.members.values() if (it is not world.primary()) == plain)
+    client, in_transaction = world.client(asked), world.client(world.primary())
+    in_transaction.call("MULTI")
+    in_transaction.call("GET", "k")
+    link = world.follow().link()
+    link.begin_copy(["k"])
+    for command in ("GET k", "DBSIZE", "KEYS *"):
+        assert "LOADING the copy of old:6379 is incomplete" in text(client.call(*command.split()))
+    assert text_code(in_transaction.call("EXEC")) == "LOADING" and client.call("PING") == b"PONG"
+    link.events.on_copy_finished([], 0, has_keys=True)
+    world.run_until(lambda: link.acknowledged == link.offset)
+    assert client.call("GET", "k") == b"1"
