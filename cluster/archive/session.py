@@ -108,7 +108,7 @@ class Session:
         self.is_waiting = False  # the archive's owner may be another running copy
         self._writes: frozenset[tuple[int, int]] | None = None  # `last_writes`, when they were first read
         self._writes_read_us = 0
-        self._have_writers_stopped = False
+        self._have_writers_stopped = self._was_displaced = False
         self._last_writer: LastWriter | None = None  # set until this session takes over
         self._node = node
         self._context = node.context
@@ -223,7 +223,8 @@ class Session:
         if self._writes is None:
             self._writes, self._writes_read_us = writes, self._now_us()
         elif self._writes != writes:
-            self._run(ShardWriter.record_conflict, lambda _: self._on_failed(OTHER_COPY))
+            self._was_displaced = self._last_writer.stopped_id in self._node.copy_ids.known
+            self._run(ShardWriter.record_conflict, self._on_conflict_recorded)
             return
         else:
             self.is_waiting = True
@@ -234,29 +235,33 @@ class Session:
             max(read_ms - time_ms, waited_ms) > idle_ms + overdue_ms for time_ms, idle_ms in writes
         )
 
+    def _on_conflict_recorded(self, _: None) -> None:
+        if not self._was_displaced:
+            self._on_failed(OTHER_COPY)
+
     def _take_over_or_wait(self, last: LastWriter) -> None:
         """Become the shard's writer if no other running copy of the cluster can own the archive. Otherwise
         read the archive again from time to time."""
         node, known = self._node, self._node.copy_ids.known
         if self._marker.confirmed_us < self._resumed_us:  # a later mark proves that this log is the newest
             return
+        new_id = max(node.wall_ms(), last.owner_id, *known) + 1
         if last.owner_id in known:
             self._take_over(last.owner_id)
-        elif (
-            self._have_writers_stopped
-            or node.loss_accepted_ms() >= last.time_ms
-            or is_successor(self._context, last)
-        ):
-            self._take_over(max(node.wall_ms(), last.owner_id, *known) + 1)
+        elif self._was_displaced or node.loss_accepted_ms() >= last.time_ms:
+            self._take_over(new_id)
+        elif self._have_writers_stopped or is_successor(self._context, last):
+            self._take_over(new_id, stopped_id=last.owner_id)
         elif self._writes is None:
             self._run(ShardWriter.last_writes, self._on_last_writes)
         elif self._now_us() - self._resumed_us >= self._policy.flush_us // FLUSHES_OVERDUE:
             self.backlog_done += 1
             self._run(ShardWriter.resume, self._on_resumed)
 
-    def _take_over(self, copy_id: int) -> None:
+    def _take_over(self, copy_id: int, stopped_id: int = 0) -> None:
         self._last_writer, self.is_waiting = None, False
         record, origin_id = own_record(self._context, self._node.wall_ms(), copy_id), self._node.origin_id()
+        record = record._replace(stopped_id=stopped_id)
         self._run(partial(ShardWriter.take_over, record=record, origin_id=origin_id), self._on_taken_over)
 
     def _agreed_ms(self) -> int:

@@ -5,6 +5,10 @@ shards. It may do so at once if it is the owner's successor, as after a restart 
 what the owner has recorded and archived of this shard, and the members have their addresses. If not, the
 owner may be another running copy. The primary then waits until the next segments of all shards are overdue,
 unless an operator has accepted the loss of the shard's data since its last one.
+
+A copy of the disks with the same addresses cannot tell that it is no restart, and a silent owner may only
+have lost the store. So the new owner records whom it presumes to have stopped. If that copy still runs, it
+takes the archive back, and presumes nothing, so that the two do not take turns.
 """
 
 from contextlib import closing

@@ -117,6 +117,7 @@ class LastWriter(NamedTuple):
     position: StreamPoint | None = None  # the end of the newest segment
     time_ms: int = 0  # of that segment, the record or the owner record, whichever is latest
     owner_id: int = 0  # the copy id in the owner record; 0 if there is none
+    stopped_id: int = 0  # that of the owner record
 
 
 class _End(NamedTuple):
@@ -222,6 +223,7 @@ class ShardWriter:
             is_own=record is not None and record in (self._records.own, self._owners.own),
             time_ms=max((it.time_ms for it in (owner, record) if it), default=0),
             owner_id=owner.copy_id if owner else 0,
+            stopped_id=owner.stopped_id if owner else 0,
         )
 
     def last_writes(self) -> frozenset[tuple[int, int]]:

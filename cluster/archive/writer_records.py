@@ -52,6 +52,7 @@ class WriterRecord(NamedTuple):
     copy_id: int = 0  # higher than those of the archive's earlier owners
     generation: int = 0  # the highest number that this or an earlier writer of the shard has reserved
     takeovers: tuple[Takeover, ...] = ()
+    stopped_id: int = 0  # of the former owner, if this one has only presumed that it has stopped
 
 
 class WriterRecords:
@@ -78,6 +79,7 @@ class WriterRecords:
                 fields.get("copy_id", 0),
                 fields.get("generation", 0),
                 takeovers_in(fields),
+                fields.get("stopped_id", 0),
             )
         return self.newest
 

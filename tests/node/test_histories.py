@@ -130,13 +130,13 @@ def test_second_copy_of_a_cluster_archives_only_after_the_first_has_stopped(copi
         for name, world in worlds.items():
             write(world, f"{name} {step}")
             world.run(SECOND // 4)
-    (writing,) = (name for name in worlds if has(store, f"{name} 5"))
+    (writing,) = (name for name in worlds if has(store, f"{name} 8"))
     ((name, waiting),) = (it for it in worlds.items() if it[0] != writing)
-    assert writing == "first" or copied != "without disks"
+    assert writing == "first" or copied == "while stopped"
     assert OTHER_COPY in waiting.primary().node.archiver.problem()
     assert not worlds[writing].primary().node.archiver.problem()
     owner_id = worlds[writing].primary().node.archiver._node.copy_ids.known[-1]
-    assert list_conflicts(store, first.topology.cluster_id) == [owner_id]
+    assert list_conflicts(store, first.topology.cluster_id)[-1] == owner_id
 
     if copied == "and compacted":
         catalog = Catalog(store, first.topology.cluster_id)
