@@ -167,13 +167,15 @@ def print_up_result(launcher: Launcher, result: UpResult) -> None:
 
 @click.command()
 @click.option("--wipe", is_flag=True, help="Also delete the cluster and all its data.")
+@click.option("--force", is_flag=True, help="With --wipe: do not complete the log archive first.")
 @dir_option
 @json_option
-def down(wipe: bool, directory: Path, as_json: bool) -> None:
+def down(wipe: bool, force: bool, directory: Path, as_json: bool) -> None:
     """Stop every node and keep the data. (An asynchronous cluster has none on disk.)
 
     A log archive is completed first. If that fails, the nodes stop anyway, and the exit code is 1.
     With --wipe it is also verified, and after a failure the cluster keeps its data and serves again.
+    A stopped cluster is started for that.
 
     --wipe also deletes the certificates that were made for the cluster. It keeps backups, the master key
     and your own files, and names each of them.
@@ -183,6 +185,8 @@ def down(wipe: bool, directory: Path, as_json: bool) -> None:
         azimuth down
         azimuth down --wipe
     """
+    if force and not wipe:
+        raise click.UsageError("--force needs --wipe")
     launcher = Launcher(directory)
     result: dict[str, Any] = {"dir": str(launcher.directory), "stopped": [], "deleted": False, "kept": []}
     if wipe and not launcher.directory.exists():
@@ -191,7 +195,11 @@ def down(wipe: bool, directory: Path, as_json: bool) -> None:
     values = effective_values(launcher) if wipe else None  # only the nodes know the stores
     config = config_with(launcher.config, values) if wipe else None
     with progress("stopping") as on_progress:
-        done = (delete_cluster if wipe else stop_cluster)(launcher, on_progress)
+        done = (
+            delete_cluster(launcher, on_progress, force=force)
+            if wipe
+            else stop_cluster(launcher, on_progress)
+        )
     ended = done.stopped
     if done.archived_ms:
         click.echo(f"the log archive is complete, up to {time_text(done.archived_ms)}", err=as_json)

@@ -161,6 +161,9 @@ def test_a_broken_store_is_reported_blocks_no_write_and_is_caught_up_later(
     failed = run_azimuth(directory, "down")
     assert (failed.returncode, cluster.launcher.running(), cluster.launcher.exists()) == (1, {}, True)
     assert "the log archive is incomplete" in failed.stderr
+    failed = run_azimuth(directory, "down", "--wipe")
+    assert (failed.returncode, cluster.launcher.running(), cluster.launcher.exists()) == (1, {}, True)
+    assert "--wipe --force" in failed.stderr
 
     store.parent.unlink()
     store.parent.mkdir()
@@ -246,3 +249,18 @@ def test_module_data_and_indexes_are_restored_from_the_base_and_the_log(
             lambda: b"base1" in repr(client.execute_command("FT.SEARCH", "index", "@n:[11 11]")).encode(),
             "the index finds the document",
         )
+
+
+@pytest.mark.parametrize("force", [False, True])
+def test_deletion_of_a_crashed_cluster_completes_its_archive_unless_forced(make_cluster, short_path, force):
+    store = short_path / "store"
+    cluster = make_cluster(shards=1, replicas=1, archive_days=1, store=str(store))
+    with cluster.client() as client:
+        client.set("key", "the last write")
+    cluster.launcher.kill(cluster.launcher.node_ids())
+    done = run_azimuth(cluster.launcher.directory, "down", "--wipe", *["--force"] * force)
+    assert done.returncode == 0 and not cluster.launcher.exists(), done.stderr
+    if force:
+        assert "may lack the last writes" in done.stderr
+    else:
+        assert any(b"the last write" in path.read_bytes() for path in store.rglob("*.log"))

@@ -2,7 +2,8 @@
 
 A deletion stops all writes through the logs, completes the backups, verifies them, and only then deletes. If
 a step fails, nothing is deleted and the cluster accepts writes again. After a killed deletion, `azimuth up`
-resumes the writes. It needs the directory's lock, which a running deletion holds.
+resumes the writes. It needs the directory's lock, which a running deletion holds. A stopped cluster is
+started for its deletion, because its logs may have writes that its archive lacks.
 
 A stop keeps the logs, so it only completes the archive, and stops the nodes even if that fails.
 """
@@ -21,7 +22,7 @@ from azimuth.cluster.archive.operations import (
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.local.processes import uninterrupted
 from azimuth.cluster.control.local.stopped_settings import config_with
-from azimuth.cluster.control.local.up import down
+from azimuth.cluster.control.local.up import UpOptions, down, up
 from azimuth.cluster.errors import AzimuthError, ConfigError, UnsupportedRelease
 from azimuth.cluster.node.setting_names import WRITE_STOP
 from azimuth.cluster.operations.admin import Admin
@@ -47,8 +48,8 @@ class Ended(NamedTuple):
         if self.archived_ms is not None:
             return ""
         return (
-            "no node answered, or the nodes were too old, so the log archive was not completed now. It may "
-            "lack the last writes, unless an earlier `azimuth down` has completed it"
+            "the log archive was not completed now, because of --force or because no node could be asked. It "
+            "may lack the last writes, unless an earlier `azimuth down` has completed it"
         )
 
 
@@ -78,29 +79,45 @@ def stop_cluster(launcher: Launcher, on_progress: Progress) -> Ended:
         return Ended(stopped, archived_ms)
 
 
-def delete_cluster(launcher: Launcher, on_progress: Progress, final: FinalSnapshot | None = None) -> Ended:
+def delete_cluster(
+    launcher: Launcher, on_progress: Progress, final: FinalSnapshot | None = None, *, force: bool = False
+) -> Ended:
     """Delete a cluster once its log archive and its `final` snapshot, if it has them, are verified to have
-    every acknowledged write. The archive of a stopped cluster stays as it is. Raises AzimuthError."""
+    every acknowledged write. With `force`, the archive stays as it is. Raises AzimuthError."""
     launcher.startable()
     with launcher.locked(on_progress):
         archives = launcher.config.durability != "async" and _backup_settings(launcher).archive_days > 0
         archived_ms = None if archives else 0
-        if (archives or final) and (launcher.running() or launcher.unrecorded_nodes()):
+        is_running = bool(launcher.running() or launcher.unrecorded_nodes())
+        must_start = archives and not (force or is_running) and _may_have_unarchived_writes(launcher)
+        if must_start or (is_running and ((archives and not force) or final)):
             launcher.check_unsupervised(launcher.answering_elsewhere())
             try:
+                if must_start:
+                    on_progress("starting the nodes, to complete the log archive")
+                    up(launcher, UpOptions(), on_progress)
                 with launcher.admin(allow_expired_certificate=True) as admin:
                     archived_ms = _back_up(launcher, admin, on_progress, final)
             except (AzimuthError, OSError) as error:
+                if must_start:
+                    down(launcher)
                 notes = "".join(f" {note}" for note in getattr(error, "__notes__", ()))
                 raise AzimuthError(
                     f"nothing was deleted, because the last backup failed: {error}.{notes} To delete the "
-                    "cluster without that backup, stop it first with `azimuth down`"
+                    "cluster without that backup, run `azimuth down --wipe --force`"
                 ) from None
         elif final:  # an earlier attempt may have stopped the nodes
             if (stopped_ms := launcher.stored_settings().get(WRITE_STOP)) is None:
                 raise ConfigError("nothing was deleted, because a final snapshot needs a running cluster")
             final(int(stopped_ms))
         return Ended(down(launcher, wipe=True), archived_ms)
+
+
+def _may_have_unarchived_writes(launcher: Launcher) -> bool:
+    """Return whether the logs of a stopped cluster may have acknowledged writes that its archive lacks."""
+    exist = [launcher.node_directory(node).exists() for node in launcher.node_ids()]
+    is_half_deleted = not all(exist) and WRITE_STOP in launcher.stored_settings()  # after its backup
+    return any(exist) and not (is_half_deleted or launcher.half_restored)
 
 
 def _back_up(launcher: Launcher, admin: Admin, on_progress: Progress, final: FinalSnapshot | None) -> int:
