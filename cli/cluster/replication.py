@@ -19,7 +19,7 @@ from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.errors import ConfigError, clipped, counted
 from azimuth.cluster.migration.commands import start as starting
 from azimuth.cluster.migration.commands.progress import CatchUpWaiter, read_report, wait_until_caught_up
-from azimuth.cluster.migration.commands.promote import Promotion, promote, promote_by_force
+from azimuth.cluster.migration.commands.promote import ALLOW_WRITES, Promotion, promote, promote_by_force
 from azimuth.cluster.migration.commands.report import (
     Report,
     incomplete_data_notice,
@@ -278,7 +278,7 @@ def _links_table(report: Report) -> Table:
     help=f"Pause the source's writes (CLIENT PAUSE), and leave them paused this long.  [default: {PAUSE_S}]",
 )
 @click.option(
-    "--force", is_flag=True, help="Do not contact the source; lose the writes that have not arrived."
+    "--force", is_flag=True, help="Do not wait for the source; lose the writes that have not arrived."
 )
 @timeout_option
 @dir_option
@@ -286,10 +286,10 @@ def _links_table(report: Report) -> Table:
 def promote_command(pause_s: int | None, force: bool, timeout_s: int, directory: Path, as_json: bool) -> None:
     """Catch up with the source, stop following it, and take writes.
 
-    Stop the source's clients first, or pass --pause-source and move them to this cluster before the pause
-    ends. The command refuses while the source takes writes. It exits with 1 also if the source took writes
-    during the promotion, and with 3 if it has promoted the cluster but could not check that. If it is
-    interrupted, run it again.
+    Stop the source's clients first, or pass --pause-source. The command refuses while the source takes
+    writes, and then makes it refuse them with `min-replicas-to-write`, or warns that it cannot. It exits
+    with 1 also if the source took writes during the promotion, and with 3 if it has promoted the cluster but
+    could not check that. If it is interrupted, run it again.
 
     \b
     Examples:
@@ -299,7 +299,7 @@ def promote_command(pause_s: int | None, force: bool, timeout_s: int, directory:
     """
     if force and pause_s:
         raise click.UsageError(
-            "--force does not contact the source, so it cannot be used with --pause-source"
+            "--force does not wait for the source, so it cannot be used with --pause-source"
         )
     launcher = Launcher(directory)
     with open_target(launcher) as target, progress("promoting") as on_progress:
@@ -337,6 +337,7 @@ def _print_promotion(result: Promotion, *, as_json: bool) -> None:
         until = datetime.fromtimestamp(int(result.paused_until), UTC).isoformat().replace("+00:00", "Z")
     if as_json:
         outcome = {"changed": result.was_needed, "verified": result.is_verified, "source_paused_until": until}
+        outcome["source_refuses_writes"] = result.source_refuses_writes
         print_json({**result.report, **outcome, "warnings": result.warnings})
         return
     source = result.report["source"]
@@ -346,7 +347,9 @@ def _print_promotion(result: Promotion, *, as_json: bool) -> None:
         click.echo(f"promoted: the cluster has every write of {source}, and takes writes")
     else:
         click.echo(summary(result.report))
-    if until is not None:
+    if result.source_refuses_writes:
+        click.echo(f"the source now refuses writes; {ALLOW_WRITES}")
+    elif until is not None:
         click.echo(
             f"the source holds back writes until {until}. Move its clients here and shut it down before "
             "then, or it executes their waiting writes, which do not reach this cluster"

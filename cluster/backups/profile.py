@@ -17,6 +17,7 @@ from azimuth.cluster.node.setting_names import (
     NETWORK_ALLOW,
     PARAMETER_PREFIX,
     STORE_PREFIX,
+    SUPERSEDED,
 )
 from azimuth.cluster.shard.settings import Values
 
@@ -40,7 +41,9 @@ class ClusterProfile:
     def encode(self) -> bytes:
         fields = {
             "access": self.access.encode().hex(),
-            "settings": {name: it for name, it in self.settings.items() if name.startswith(_STORED_SETTINGS)},
+            "settings": {
+                name: it for name, it in self.settings_with(*_STORED_SETTINGS).items() if name != SUPERSEDED
+            },
             "tls": self.tls,
             "plain": self.plain,
             "sentinel_master_name": self.sentinel_master_name,

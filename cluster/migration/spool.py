@@ -3,6 +3,7 @@
 import hashlib
 from collections import defaultdict
 from collections.abc import Callable, Generator, Sequence
+from functools import partial
 
 from azimuth.cluster.migration.link import CopyCommand, SpoolFile
 
@@ -33,7 +34,8 @@ class Spool:
         for database, key in dict.fromkeys((command.database, command.key) for command in commands):
             bucket, digest = _digest(database, key)
             self._digests[bucket] += digest
-        yield from self._wait(lambda on_done: self._file.append(commands, on_done))
+        start: Callable[[Callable[[OSError | None], None]], None] = partial(self._file.append, commands)
+        yield from self._wait(start)
         self.unread_batches += 1
 
     def read_next(self) -> Generator[None, None, Sequence[CopyCommand]]:

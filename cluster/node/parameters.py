@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Mapping
 
-from azimuth.cluster.front.commands.parameters import MAXMEMORY, POLICY, TIMEOUT, safe_value
+from azimuth.cluster.front.commands.parameters import MAXMEMORY, MIN_REPLICAS, POLICY, TIMEOUT, safe_value
 from azimuth.cluster.node.setting_names import PARAMETER_PREFIX
 from azimuth.cluster.node.settings import ClusterSettings
 from azimuth.cluster.node.shard_memory import ShardMemory
@@ -26,7 +26,7 @@ class Parameters:
 
     @property
     def facts(self) -> Mapping[str, str]:
-        return {**self._fixed, TIMEOUT: self.values.get(TIMEOUT, "0")}
+        return {**self._fixed, **{name: self.values.get(name, "0") for name in (TIMEOUT, MIN_REPLICAS)}}
 
     @property
     def overridden(self) -> Mapping[str, str]:

@@ -14,5 +14,6 @@ PREFERRED_REGION: Final = "preferred_region"  # "" means that no region is prefe
 SHARD_VERSION_PREFIX: Final = "features."  # see shard_version.py; operators do not see these settings
 STORE_PREFIX: Final = "stores."  # followed by a location; the value is the identity of the store there
 UNFINISHED_PREFIX: Final = "unfinished."  # see operations/unfinished.py
+SUPERSEDED: Final = PARAMETER_PREFIX + "min-replicas-to-write"  # see write_stop.py
 MAINTENANCE: Final = UNFINISHED_PREFIX + "maintenance"  # see maintenance_claims.py
 WRITE_STOP: Final = UNFINISHED_PREFIX + "deletion"  # see write_stop.py; the value is a time in Unix ms

@@ -3,6 +3,7 @@
 1. While the setting WRITE_STOP exists, a primary refuses writes and slot moves. Reads continue.
 2. A primary confirms the stop when the setting is committed in its shard's log, no slot is moving, and all
    earlier commands are committed. Every later primary applies that log before it serves.
+3. The promotion of a standby makes its source refuse writes too, with `min-replicas-to-write`.
 """
 
 from collections.abc import Callable
@@ -11,10 +12,14 @@ from typing import Final
 
 from azimuth.cluster.node.context import NodeContext
 from azimuth.cluster.node.part import Part
-from azimuth.cluster.node.setting_names import WRITE_STOP
+from azimuth.cluster.node.setting_names import SUPERSEDED, WRITE_STOP
 from azimuth.cluster.node.settings import ClusterSettings
 
 REFUSAL: Final = "the cluster is being deleted"
+SUPERSEDED_REFUSAL: Final = (
+    "another cluster has taken over from this one; `azimuth parameters set min-replicas-to-write 0` makes it "
+    "accept writes again"
+)
 
 
 class WriteStop(Part):
@@ -28,20 +33,22 @@ class WriteStop(Part):
         self._context = context
         self._settings = settings
         self._refuse = refuse
-        self._is_refusing = False
+        self._refusal = ""
         self._drained: tuple[int, int] | None = None  # the term and the setting's version at the last drain
         settings.observers.append(self._apply)
         self._apply()
 
     def _apply(self) -> None:
-        if self._is_refusing != (WRITE_STOP in self._settings.values):
-            self._is_refusing = not self._is_refusing
-            self._refuse(REFUSAL if self._is_refusing else "")
+        values = self._settings.values
+        superseded = SUPERSEDED_REFUSAL if values.get(SUPERSEDED, "0") != "0" else ""
+        if (refusal := REFUSAL if WRITE_STOP in values else superseded) != self._refusal:
+            self._refusal = refusal
+            self._refuse(refusal)
 
     def _committed_stop(self) -> tuple[int, int] | None:
         """Return the term and the setting's version if only a drain is needed for a confirmation."""
         context, version = self._context, self._settings.record.version(WRITE_STOP)
-        is_committed = self._is_refusing and self._settings.committed.version(WRITE_STOP) == version
+        is_committed = self._refusal == REFUSAL and self._settings.committed.version(WRITE_STOP) == version
         return (
             (context.raft.term, version)
             if is_committed and context.is_primary and not context.moves.busy
@@ -63,7 +70,7 @@ class WriteStop(Part):
 
     def problems(self) -> list[str]:
         return (
-            [f"it refuses writes, because {REFUSAL}"]
-            if self._is_refusing and self._context.is_primary
+            [f"it refuses writes, because {self._refusal}"]
+            if self._refusal and self._context.is_primary
             else []
         )

@@ -59,6 +59,7 @@ def test_standby_of_a_resharded_source_takes_over_and_hands_back(make_cluster):
     assert_holds(second, "resharded")
     fill(second, "switched")
 
+    azimuth(first, "parameters", "set", "min-replicas-to-write", "0")
     for shard in ("0001", "0002"):
         with first.node_client(first.primary(shard)) as client:
             client.client_unpause()

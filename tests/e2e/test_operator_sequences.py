@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 import pytest
+import redis
 
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.local.up import DEFAULT_AZS, free_base_port
@@ -104,6 +105,8 @@ class Operator:
         wait_until(lambda: read_data(self.other.client) == self.written.data, "the replica has every write")
 
     def start_new_cluster(self):
+        for server in (self.primary, self.other):
+            server.client.config_set("min-replicas-to-write", 0)
         self.repair_source()
         self.migration = Migration(self.make_cluster(plain=True, archive_days=1, store=self.store))
         self.migration.succeed("start", self.primary.url, "--wait")
@@ -141,7 +144,15 @@ class Operator:
 
     def check_status(self):
         has_caught_up = self.migration.run("status", "--wait", "--timeout", "3").returncode == 0
-        (before,), data, (after,) = self.migration.sources(), self.cluster_data(), self.migration.sources()
+        try:
+            (before,), data, (after,) = (
+                self.migration.sources(),
+                self.cluster_data(),
+                self.migration.sources(),
+            )
+        except redis.BusyLoadingError:  # a new copy is replacing the keys
+            assert not has_caught_up
+            return
         assert not has_caught_up or data == self.written.data
         if before["offset"] is not None and before["copies"] == after["copies"]:  # no copy was running
             self.check_not_older(data)

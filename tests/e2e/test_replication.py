@@ -50,7 +50,7 @@ def lose_zones_in_copy_and_stream(migration, servers, client):
     with WriteLoad(client) as load:
         migration.succeed("start", servers[0].url)
         if servers[0].client.config_get("repl-diskless-sync")["repl-diskless-sync"] == "yes":
-            wait_until(lambda: migration.primary_client().dbsize() > 0, "some keys are copied")
+            wait_until(lambda: migration.primary_client().info("keyspace"), "some keys are copied")
         assert migration.report()["state"] == "copying"
         zone = migration.kill_primary_zone()
         for server in servers:
@@ -261,6 +261,22 @@ def test_promote_refuses_a_source_in_use_and_can_pause_it(sharded):
             server.call("CLIENT", "UNPAUSE")
 
 
+def test_promotion_makes_the_source_and_its_replica_refuse_writes(sharded):
+    with (
+        source_server(valkey_binary(), "--min-replicas-max-lag", "0") as primary,
+        source_server(valkey_binary()) as replica,
+    ):
+        replica.call("REPLICAOF", "127.0.0.1", primary.port)
+        wait_for_replica(replica)
+        sharded.succeed("start", primary.url, "--wait")
+        result = sharded.succeed("promote")
+        assert result["verified"] and result["source_refuses_writes"]
+        replica.call("REPLICAOF", "NO", "ONE")
+        for server in (primary, replica):
+            with pytest.raises(redis.ResponseError, match="Not enough good replicas"):
+                server.client.set("forgotten", 1)
+
+
 def test_start_and_promote_that_reached_one_shard_are_finished_by_running_them_again(sharded, tmp_path):
     target = Target(sharded.cluster.launcher, sharded.cluster.admin)
     with source_server(valkey_binary()) as server:
@@ -394,7 +410,9 @@ def test_tls_with_a_client_certificate_into_a_secured_cluster_shows_no_password(
             migration.kill_primary_zone()
             load.wait_for_more()
         outputs += [json.dumps(migration.succeed("status")), migration.events()]
-        assert migration.succeed("promote")["verified"]
+        result = migration.succeed("promote")
+        assert result["verified"] and not result["source_refuses_writes"]
+        assert any("+config|set" in warning for warning in result["warnings"])
         assert_equal_data([server.client], migration.primary_clients(ssl=True, ssl_ca_certs=ca, **login))
     assert secret not in "".join(outputs)
     files = [path for path in launcher.directory.rglob("*") if path.is_file()]

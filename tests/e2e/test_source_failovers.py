@@ -134,7 +134,7 @@ def test_half_copied_data_stay_marked_after_a_cancel_until_they_are_accepted(mig
     with source_server(valkey_binary(), "--rdb-key-save-delay", "20000", "--rdbcompression", "no") as server:
         server.client.mset({f"key:{number}": bytes(20_000) for number in range(1000)})
         migration.succeed("start", server.url)
-        wait_until(lambda: migration.primary_client().dbsize(), "the copy has begun")
+        wait_until(lambda: migration.primary_client().info("keyspace"), "the copy has begun")
         assert "--accept-incomplete" in migration.run("cancel").stderr
     assert "is incomplete" in migration.cluster.overview()["replication"]["incomplete_data"]
     assert "is incomplete" in snapshot_mark("marked")

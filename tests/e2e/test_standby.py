@@ -167,3 +167,39 @@ def test_standby_keeps_its_data_when_the_source_gives_up_a_shard(make_cluster: M
     assert new_id != old_id
     with standby.client() as client:
         assert client.get("key") == "the only copy"
+
+
+def test_standby_resumes_after_a_power_cut_and_keeps_what_older_disks_lack(
+    make_cluster: MakeCluster, tmp_path: Path
+) -> None:
+    source, standby = make_cluster(shards=1, replicas=1, plain=True), make_cluster(shards=1, replicas=1)
+    nodes = source.launcher.directory / "nodes"
+
+    def write(value: str) -> None:
+        with source.node_client(source.primary()) as client:
+            client.set("key", value)
+
+    write("old")
+    azimuth_json(standby, "replication", "start", url_of(source), "--wait")
+    source.launcher.kill(source.launcher.node_ids())
+    shutil.copytree(nodes, tmp_path / "disks", ignore=shutil.ignore_patterns("admin", "engine"))
+    source.again()
+    write("the only copy")
+    azimuth_json(standby, "replication", "status", "--wait")
+    assert [link["copies"] for link in links(standby)] == [1]
+
+    for cluster in (standby, source):
+        cluster.launcher.kill(cluster.launcher.node_ids())
+    shutil.rmtree(nodes)
+    shutil.copytree(tmp_path / "disks", nodes)
+    source.again()
+    write("past the offset of the standby" * 1_000)
+    standby.again()
+    wait_until(lambda: azimuth_json(standby, "replication", "status")["state"] == "stopped", "it stops")
+    assert azimuth_json(standby, "replication", "promote", "--force")["source_refuses_writes"]
+    with standby.client() as client:
+        assert client.get("key") == "the only copy"
+    with pytest.raises(redis.ReadOnlyError, match="another cluster has taken over"):
+        write("forgotten")
+    azimuth_json(source, "parameters", "set", "min-replicas-to-write", "0")
+    write("accepted")

@@ -20,6 +20,8 @@ from azimuth.cluster.front.protocol.resp import strict_integer
 
 TIMEOUT: Final = "timeout"  # for idle clients; the node applies it, since the engine sees only lanes
 READS_WHEN_DOWN: Final = "cluster-allow-reads-when-down"  # the node applies it (access/staleness.py)
+MIN_REPLICAS: Final = "min-replicas-to-write"  # the node applies it (node/write_stop.py)
+TOO_MANY_REPLICAS: Final = "1000000"  # for `MIN_REPLICAS`, so that a server refuses all writes
 MAXMEMORY: Final = "maxmemory"
 POLICY: Final = "maxmemory-policy"
 AUTO: Final = "auto"  # for `maxmemory`: computed by each node (runtime/memory/node.py)
@@ -109,6 +111,11 @@ _PARAMETERS: Final[dict[str, Parameter]] = {
     ),
     "maxmemory-policy": Parameter(NO_EVICTION, "which keys go when memory is full", _POLICIES),
     "maxmemory-samples": Parameter("5", "keys among which the one to go is chosen", least=1, most=64),
+    MIN_REPLICAS: Parameter(
+        "0",
+        f"{TOO_MANY_REPLICAS} refuses all writes, as after a standby's promotion",
+        ("0", TOO_MANY_REPLICAS),
+    ),
     "notify-keyspace-events": Parameter("", "which events are published, in letters: Ex for expired keys"),
     "set-max-intset-entries": Parameter("512", "numbers of a set that is kept compactly"),
     "set-max-listpack-entries": Parameter("128", "members of another set that is kept compactly"),
@@ -307,5 +314,5 @@ def for_engine(parameters: Mapping[str, str]) -> dict[str, str]:
     return {
         name: engine_value(name, value)
         for name, value in parameters.items()
-        if name != TIMEOUT and not PARAMETERS[name].no_effect
+        if name not in (TIMEOUT, MIN_REPLICAS) and not PARAMETERS[name].no_effect
     }

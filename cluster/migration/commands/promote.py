@@ -3,7 +3,8 @@
 1. Wait until the copy is complete and the lag is small.
 2. Make sure that no client writes to the source: pause it, or else observe that it is quiet.
 3. Wait until every shard has committed the source's offsets.
-4. Promote the shards, and check that the source has not been written to since step 2.
+4. Make the source refuse writes, if it allows that.
+5. Promote the shards, and check that the source has not been written to since step 2.
 
 The source's offset cannot show whether clients write, because keep-alives and expiring keys advance it too.
 Its counter of changes (`rdb_changes_since_last_save`) ignores those.
@@ -44,6 +45,7 @@ PAUSE_LAG_MS: Final = 2_000  # the source is paused only once the lag is this sm
 SHORT_PAUSE_S: Final = 30
 CHANGE_COUNTERS: Final = ("run_id", "rdb_changes_since_last_save", "rdb_last_save_time", "rdb_saves")
 FORCE: Final = "--force promotes with the data that have arrived"
+ALLOW_WRITES: Final = "`CONFIG SET min-replicas-to-write 0` on its servers undoes that"
 
 
 @dataclass(slots=True)
@@ -55,6 +57,7 @@ class Promotion:
     is_verified: bool = False  # no write that the source has acknowledged is missing
     missed_writes: bool = False  # the source was written to while the shards were being promoted
     paused_until: float | None = None  # Unix time
+    source_refuses_writes: bool = False
     warnings: list[str] = field(default_factory=list)
 
 
@@ -89,14 +92,19 @@ def promote(
     goals = cutover.stop_writes_and_catch_up(on_progress)
     behind = [it for it in earlier if not has_reached(primaries[it].replication.sources, goals)]
     omitted = omission_warnings(describe(target.primaries()))
+    refuses_writes, refusal_warnings = _stop_source(target, on_progress)
     try:
         after = _promote_shards(target, report["id"], on_progress, force=False)
         primaries = _wait_for_promoted(target)
     except BaseException as error:
-        if pause_s:
+        if refuses_writes:
+            error.add_note(f"The source refuses writes; {ALLOW_WRITES}.")
+        elif pause_s:
             error.add_note(f"The source stays paused for up to {pause_s} s.")
         raise
-    result = Promotion(describe(primaries), paused_until=cutover.paused_until)
+    result = Promotion(
+        describe(primaries), paused_until=cutover.paused_until, source_refuses_writes=refuses_writes
+    )
     if problem := source_problem(after):
         result.warnings.append(f"the source could not be checked for writes during the promotion: {problem}")
     elif was_written(goals, goals_of(after)) and not has_reached(_sources(primaries), goals_of(after)):
@@ -112,12 +120,12 @@ def promote(
             "source has taken since"
         )
     result.is_verified = not (result.warnings or result.missed_writes)
-    result.warnings += omitted
+    result.warnings += [*omitted, *refusal_warnings]
     return result
 
 
 def promote_by_force(target: Target, on_progress: Progress) -> Promotion:
-    """Promote every shard with the data that it has, without contacting the source. Raises AzimuthError."""
+    """Promote every shard with the data that it has, even if the source is lost. Raises AzimuthError."""
     while any(it.phase == "replacing" and not it.problem for it in _sources(target.wait_for_primaries())):
         on_progress("waiting until the new copy has replaced the old keys")
         time.sleep(POLL_S)
@@ -125,11 +133,24 @@ def promote_by_force(target: Target, on_progress: Progress) -> Promotion:
     if before["state"] == "promoted":
         return Promotion(before, was_needed=False)
     _check_promotable(before, primaries, force=True)
+    refuses_writes, refusal_warnings = _stop_source(target, on_progress)
     _promote_shards(target, before["id"], on_progress, force=True)
     known = "" if before["lag_bytes"] is None else f" (at the last contact: {lag_text(before)})"
     warning = f"writes that had not arrived from the source are missing{known}"
     warnings = [warning, *filter(None, [before["incomplete_data"]]), *omission_warnings(before)]
-    return Promotion(describe(target.wait_for_primaries()), warnings=warnings)
+    after = describe(target.wait_for_primaries())
+    return Promotion(after, source_refuses_writes=refuses_writes, warnings=warnings + refusal_warnings)
+
+
+def _stop_source(target: Target, on_progress: Progress) -> tuple[bool, list[str]]:
+    """Make the source refuse writes. Returns whether all its shards do, and the warnings about that."""
+    on_progress("making the source refuse writes")
+    reply = target.source(admin_pb2.SourceRequest(refuse_writes=True))
+    problems = list(dict.fromkeys(filter(None, (server.refusal_problem for server in reply.servers))))
+    if reply.servers and all(server.refuses_writes for server in reply.servers):
+        return True, [f"the source refuses writes, but {problem}" for problem in problems]
+    cause = source_problem(reply) or "; ".join(problems) or "this cluster's nodes are too old to stop it"
+    return False, [f"the source may still accept writes, which never arrive here, so shut it down: {cause}"]
 
 
 def _check_promotable(report: Report, primaries: Primaries, *, force: bool) -> None:

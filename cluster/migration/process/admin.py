@@ -20,6 +20,7 @@ from azimuth.cluster.runtime.pb import admin_pb2
 
 CATCH_UP_US: Final = 10_000_000  # the command has waited for the lag to be small before it promotes
 SURVEY_S: Final = 20.0
+REFUSE_WRITES_S: Final = 5.0  # short, because a forced promotion waits this long for a lost source
 OnDone = Callable[[AzimuthError | None], None]
 
 
@@ -188,7 +189,7 @@ async def _survey(
     if discovery is None:
         return admin_pb2.SourceReply(reason="the node follows no source")
     try:
-        async with asyncio.timeout(SURVEY_S):
+        async with asyncio.timeout(REFUSE_WRITES_S if request.refuse_writes else SURVEY_S):
             return await survey(discovery, request, lineage or discovery.followed)
     except SourceError as error:
         return admin_pb2.SourceReply(reason=str(error), refused=isinstance(error, SourceRefused))

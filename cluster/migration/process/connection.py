@@ -27,6 +27,10 @@ BUFFER_BYTES: Final = 512 << 10  # asyncio stops reading from the socket at twic
 REPLY_BYTES_MAX: Final = 8 << 20
 ERROR_CHARS_MAX: Final = 160
 PERMISSIONS: Final = "+psync +replconf +info +cluster|nodes"
+_OTHER_PERMISSIONS: Final = {
+    "CLIENT": "+client|pause +client|unpause",
+    "CONFIG": "+config|get +config|set +config|rewrite",
+}
 _NAME_MISMATCH: Final = (62, 64)  # OpenSSL's verification errors for a host name and for an IP address
 _TEMPORARY: Final = ("LOADING", "BUSY", "NOMASTERLINK", "MASTERDOWN", "TRYAGAIN", "CLUSTERDOWN")
 
@@ -71,7 +75,7 @@ class SourceConnection:
         """Send a command and return its reply. Raises SourceError, also for an error reply."""
         reply = await self.try_call(*words)
         if isinstance(reply, hiredis.ReplyError):
-            name = " ".join(map(str, words[: 2 if words[0] in ("CLUSTER", "CLIENT") else 1]))
+            name = " ".join(map(str, words[: 2 if words[0] in ("CLUSTER", "CLIENT", "CONFIG") else 1]))
             raise self.error_for(name, str(reply))
         return reply
 
@@ -123,7 +127,7 @@ class SourceConnection:
         if code == "NOAUTH":
             return SourceRefused(f"{self.address} requires a password: pass --password-file")
         if code == "NOPERM":
-            needed = "+client|pause +client|unpause" if command.startswith("CLIENT") else PERMISSIONS
+            needed = _OTHER_PERMISSIONS.get(command.partition(" ")[0], PERMISSIONS)
             also = ", and `~*` if the source is an Azimuth cluster" if command == "PSYNC" else ""
             return SourceRefused(
                 f"the user may not run {command} on {self.address}: grant it `{needed}`{also}"

@@ -1,5 +1,5 @@
-"""Reads the state of all shards of a source, for the checks of `azimuth replication`, and pauses its
-writes."""
+"""Reads the state of all shards of a source, for the checks of `azimuth replication`, and pauses or
+stops its writes."""
 
 import asyncio
 from contextlib import closing
@@ -7,13 +7,16 @@ from typing import Final
 
 import hiredis
 
+from azimuth.cluster.front.commands.parameters import MIN_REPLICAS, TOO_MANY_REPLICAS
 from azimuth.cluster.front.rules.rule_table import replicates_expiring_fields_wrongly
+from azimuth.cluster.migration.process.config import Address
 from azimuth.cluster.migration.process.connection import SourceError, SourceRefused
 from azimuth.cluster.migration.process.discovery import Discovery, Server, Slots, slots_text
 from azimuth.cluster.migration.process.lineage import Lineage
 from azimuth.cluster.runtime.pb import admin_pb2
 
 PROBE_SINCE_VERSION: Final = 7  # older servers answer a PSYNC with an invalid offset with a full copy
+REPLICA_TIMEOUT_S: Final = 2.0
 
 
 async def survey(
@@ -62,6 +65,9 @@ async def _survey_shard(
             return found, server.owners
         with closing(primary):
             info = primary.info
+            if request.refuse_writes:
+                await _stop_writes(discovery, primary, found)
+                return found, server.owners
             if request.unpause:
                 await primary.connection.call("CLIENT", "UNPAUSE")
             else:
@@ -103,6 +109,40 @@ async def _output_buffer_limit(server: Server) -> str:
             return value.decode(errors="replace")
         case _:
             return ""
+
+
+async def _stop_writes(discovery: Discovery, primary: Server, found: admin_pb2.SourceServer) -> None:
+    """Make `primary` refuse writes, also after its restart or failover, and record the outcome in `found`."""
+
+    async def stop_replica(address: Address) -> str:
+        try:
+            async with asyncio.timeout(REPLICA_TIMEOUT_S):
+                with closing(await discovery.open(address)) as replica:
+                    await _require_too_many_replicas(replica)
+                    await replica.connection.try_call("CONFIG", "REWRITE")
+        except (SourceError, TimeoutError) as error:
+            return f"its replica {address} would accept writes after a failover ({str(error) or 'no answer'})"
+        return ""
+
+    try:
+        await _require_too_many_replicas(primary)
+        found.refuses_writes = True
+        if not primary.info.is_azimuth:  # its parameters are in its logs
+            problems = await asyncio.gather(*map(stop_replica, primary.info.replicas))
+            found.refusal_problem = "; ".join(filter(None, problems))
+            await primary.connection.call("CONFIG", "REWRITE")
+    except SourceError as error:
+        found.refusal_problem = f"a restart ends that ({error})" if found.refuses_writes else str(error)
+
+
+async def _require_too_many_replicas(server: Server) -> None:
+    call = server.connection.call
+    if not server.info.is_azimuth and await call("CONFIG", "GET", "min-replicas-max-lag") == [
+        b"min-replicas-max-lag",
+        b"0",  # it turns the requirement off
+    ]:
+        await call("CONFIG", "SET", "min-replicas-max-lag", 10)
+    await call("CONFIG", "SET", MIN_REPLICAS, TOO_MANY_REPLICAS)
 
 
 async def _pause_writes(server: Server, pause_ms: int) -> None:

@@ -1012,7 +1012,8 @@ class Clients(Part):
             holds_commands=context.installing
             or not context.users.lanes_open
             or self.now_us() >= self._staleness.expiry_us
-            or (self.forwarder is None and (self._clocks.is_ahead_of_leader or bool(context.read_refusal)))
+            or (self.forwarder is None and self._clocks.is_ahead_of_leader)
+            or (bool(context.read_refusal) and not self.is_forwarding)
             or context.roster.was_removed
             or self._dismisses  # only Python closes a connection together with a reply
             or replica.draining_to is not None

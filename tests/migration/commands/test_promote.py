@@ -21,7 +21,8 @@ class ScriptedTarget:
         self.states = {"0001": "following", "0002": "following"}
         self.offsets = dict.fromkeys(self.states, 100)
         self.offset, self.changes, self.replication_id = 100, 0, ID
-        self.is_stuck = self.is_paused = False
+        self.is_stuck = self.is_paused = self.refuses_writes = False
+        self.config_error = ""
         self.has_copy, self.omissions, self.silent_addresses = True, [], []
         self.before_reading_source = self.after_promoting = lambda: None
 
@@ -63,6 +64,9 @@ class ScriptedTarget:
         )
         server = admin_pb2.SourceServer(slots="0-16383", primary_address="db:1", primary_info=info)
         server.silent_addresses.extend(self.silent_addresses)
+        if request.refuse_writes:
+            server.refuses_writes = self.refuses_writes = not self.config_error
+            server.refusal_problem = self.config_error
         return admin_pb2.SourceReply(accepted=True, servers=[server])
 
     def change(self, shard, request):
@@ -92,10 +96,23 @@ def test_source_in_use_is_refused_unless_it_is_paused(target):
     target.before_reading_source = target.after_promoting = target.write
     with pytest.raises(AzimuthError, match="clients still write"):
         run(target)
-    assert set(target.states.values()) == {"following"}
+    assert set(target.states.values()) == {"following"} and not target.refuses_writes
     assert run(target, pause_s=600).is_verified
     assert target.is_paused
     assert set(target.offsets.values()) == {target.offset}
+
+
+@pytest.mark.parametrize("force", [False, True])
+def test_source_refuses_writes_before_the_first_shard_is_promoted(target, force):
+    target.after_promoting = lambda: target.refuses_writes or pytest.fail("the source accepts writes")
+    assert (promote_by_force(target, lambda text: None) if force else run(target)).source_refuses_writes
+
+
+def test_source_that_cannot_be_stopped_is_named_in_a_warning(target):
+    target.config_error = "db:1 refuses CONFIG SET"
+    result = run(target)
+    assert result.is_verified and not result.source_refuses_writes
+    assert result.warnings[-1].endswith("so shut it down: db:1 refuses CONFIG SET")
 
 
 def test_write_during_the_promotion_is_reported(target):
@@ -179,7 +196,7 @@ def test_failure_after_the_last_shard_says_that_the_cluster_is_promoted(target):
     with pytest.raises(AzimuthError) as caught:
         run(target, pause_s=600)
     assert "All shards are promoted" in caught.value.__notes__[0]
-    assert "The source stays paused" in caught.value.__notes__[1]
+    assert "The source refuses writes" in caught.value.__notes__[1]
 
 
 def test_force_does_not_promote_a_partial_copy(target):

@@ -83,7 +83,8 @@ def test_every_read_sees_one_of_the_two_copies_or_is_refused(on_replica):
     client, seen = world.client(member), []
     client.call("READONLY")
     link.events.on_copy_finished([], 0, has_keys=True)
-    while seen[-1:] != [[None, b"1"]]:
+    for _ in range(300):
+        world.run(1_000)
         reply = client.call("MGET", "{b}gone", "{b}new")
         if (outcome := text_code(reply) or reply) not in seen[-1:]:
             seen.append(outcome)
