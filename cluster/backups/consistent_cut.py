@@ -18,7 +18,8 @@ from azimuth.cluster.node.part import Part
 from azimuth.cluster.runtime.pb.admin_pb2 import CutReply, CutRequest, ShardState
 from azimuth.cluster.shard.replica_host import Serving
 from azimuth.cluster.shard.routing.slot_ownership import decode_record
-from azimuth.cluster.shard.snapshot.fork_job import ForkJob, can_fork
+from azimuth.cluster.shard.snapshot.fork_job import can_fork
+from azimuth.cluster.shard.snapshot.job import SnapshotJob
 from azimuth.cluster.shard.snapshot.manager import OnSnapshot, ShardSnapshots
 from azimuth.cluster.shard.snapshot.manifest import Snapshot
 
@@ -68,14 +69,14 @@ class ConsistentCuts(Part):
         self._context = context
         self._holds: set[int] = set()
         self._saved: dict[int, _Saved] = {}
+        self._job: SnapshotJob | None = None  # set until it has chosen its position
 
     @property
     def is_holding(self) -> bool:
-        """Whether the primary must propose no effects. A fork pauses them by itself, but first has to commit
-        those that its file will have."""
-        snapshots = self._context.snapshots
-        job = snapshots.job if self._holds and snapshots is not None else None
-        return bool(self._holds) and not (isinstance(job, ForkJob) and job.target is None)
+        """Whether the primary must propose no effects. Its fork for a cut pauses them by itself, but first
+        has to commit those that the file will have."""
+        job = self._job
+        return bool(self._holds) and (job is None or job.over or job.target is not None)
 
     def on_start(self) -> None:
         self._holds.clear()
@@ -140,14 +141,17 @@ class ConsistentCuts(Part):
         saved = self._saved[request.cut] = _Saved(snapshots)
         context.call_later(KEEP_US, partial(self._discard, request.cut))
         neighbours = {node.shard for node in context.topology.nodes if node.host == context.spec.host}
-        replays = context.is_primary and not snapshots.failures_in_a_row
-        replays = replays and snapshots.has_memory_for_replays(len(neighbours))
+        replays = context.is_primary and snapshots.expects_replay_to_work(len(neighbours))
         snapshots.take(saved.finish, needs_digest=replays, is_urgent=True)
-        context.replica.resume_writes()  # see `is_holding`
-        await wait_until(lambda: snapshots.job is None or snapshots.job.target is not None, timeout_s)
+        job = snapshots.job
+        if job is not None and job.target is None:
+            self._job = job
+            context.replica.resume_writes()  # see `is_holding`
+            await wait_until(lambda: job.over or job.target is not None, timeout_s)
+            self._job = None
         if (snapshot := saved.snapshot) is not None:
             return CutReply(state=state_of(snapshot), slots=snapshot.slots)
-        if saved.failure or snapshots.job is None or (target := snapshots.job.target) is None:
+        if saved.failure or job is None or (target := job.target) is None:
             return CutReply(refusal=saved.failure or "its snapshot did not begin in time")
         point, origin = target.point, target.origin
         return CutReply(state=_state(point.offset, point.crc, origin.moves), slots=origin.slots)

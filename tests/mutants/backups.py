@@ -26,6 +26,20 @@ MUTANTS = (
         test=SEQUENCES,
     ),
     Mutant(
+        why="the shards of a snapshot are saved one after another",
+        file=SNAPSHOTS + "create.py",
+        old="if len(shards) == 1 or min(versions) < CUT_VERSION:",
+        new="if True:",
+        test=SEQUENCES,
+    ),
+    Mutant(
+        why="a snapshot keeps the keys that a slot move has copied or left behind",
+        file=SNAPSHOTS + "excluded_keys.py",
+        old="if not foreign and not _contains_prefix(file):",
+        new="if not _contains_prefix(file):",
+        test=SEQUENCES,
+    ),
+    Mutant(
         why="an unmounted store counts as empty",
         file=SNAPSHOTS + "store.py",
         old="if self._identity and not has_identity(",

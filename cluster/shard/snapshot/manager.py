@@ -357,8 +357,11 @@ class ShardSnapshots:
         if self.is_copying:
             self.receiver.drop()
 
-    def has_memory_for_replays(self, count: int) -> bool:
-        """Return whether this node could replay its log, while `count` nodes of its host do that at once."""
+    def expects_replay_to_work(self, count: int) -> bool:
+        """Return whether this node could replay its log, while `count` nodes of its host do that at once. It
+        is not expected to if the last snapshot has failed and was no fork."""
+        if self.failures_in_a_row and not self._failed_forks:
+            return False
         size = 0 if self.newest is None else self.newest.size
         return self._can_replay and (self._forks is None or self._forks.has_memory_for_replay(size, count))
 
