@@ -37,5 +37,9 @@ class TimesFileWriter:
 
     def _run(self) -> None:
         while (item := self._queue.get()) is not None:
-            with suppress(OSError), open(os.open(self._path, os.O_WRONLY | os.O_CREAT, 0o600), "wb") as file:
-                os.pwrite(file.fileno(), item[1], item[0])
+            with suppress(OSError):
+                descriptor = os.open(self._path, os.O_WRONLY | os.O_CREAT, 0o600)
+                try:
+                    os.pwrite(descriptor, item[1], item[0])
+                finally:
+                    os.close(descriptor)
