@@ -273,13 +273,22 @@ def copy(
 @snapshot_group.command()
 @click.argument("name")
 @click.option("--to", "target", type=GivenPath(), required=True, help="The directory for the files.")
+@click.option(
+    "--for",
+    "server",
+    metavar="SERVER",
+    help="The server that will load the files: a release such as valkey-9.0.3, or its executable.",
+)
 @dir_option
 @store_option
 @json_option
-def export(name: str, target: Path, directory: Path, store: str | None, as_json: bool) -> None:
+def export(
+    name: str, target: Path, server: str | None, directory: Path, store: str | None, as_json: bool
+) -> None:
     """Write a snapshot as RDB files, one for each shard.
 
-    Valkey and Redis load them from version 7.2 on. Files with hash fields that expire need Valkey 9.
+    Valkey and Redis load them from version 7.2 on. Files with hash fields that expire need Valkey 9. Servers
+    encode a value of 16,378 bytes differently, so data with such a value need --for.
     Functions that call `server.…`, which only Valkey knows, are written with `redis.…`; the command warns.
 
     \b
@@ -287,14 +296,17 @@ def export(name: str, target: Path, directory: Path, store: str | None, as_json:
         azimuth snapshot export before-upgrade --to rdb
     """
     from azimuth.cluster.backups.commands.catalog import export_set, load_set
+    from azimuth.cluster.backups.commands.export_format import format_of_server, make_readable
     from azimuth.cluster.backups.commands.functions import make_portable
 
+    reader, servers = None if server is None else format_of_server(server), set[str]()
     libraries: dict[str, bool] = {}
     written: list[Path] = []
 
     def finish(path: Path) -> None:
         written.append(path)
         libraries.update(make_portable(path, written[0]))
+        servers.add(make_readable(path, reader))
 
     with bar() as report:
         paths = export_set(
@@ -320,6 +332,8 @@ def export(name: str, target: Path, directory: Path, store: str | None, as_json:
             click.echo(path)
         if needed:
             click.echo(f"azimuth: load these files with the modules {describe_modules(needed)}", err=True)
+    for needs in sorted(filter(None, servers)) if reader is None else ():
+        click.echo(f"azimuth: warning: some of the files need {needs}", err=True)
     for library in sorted(libraries):
         outcome = (
             "the files say `redis.…` instead"

@@ -18,6 +18,7 @@ from azimuth.cluster.rdb.parser import (
     Parser,
     Records,
     Refused,
+    as_large,
     split_record,
 )
 from azimuth.cluster.rdb.values import NO_EXPIRY, Type
@@ -52,8 +53,8 @@ class CommandReader:
     ) -> None:
         """`module_types` are the names of the data types of the cluster's modules. A value that takes more
         than `restore_bytes_max` in the file is built by several commands. A key that `wants` rejects is
-        reported once, without commands."""
-        self._wants = wants
+        reported once, without commands. Values are converted for `engine`."""
+        self._wants, self._engine = wants, engine
         self.parser = Parser(
             module_types,
             record_bytes_max=restore_bytes_max,
@@ -72,6 +73,9 @@ class CommandReader:
                         yield KeyCommands(event.database, key, NO_EXPIRY, [])
                         continue
                     expire_ms, value_type, value = split_record(record)
+                    if value_type is Type.HASH_EXPIRING and self._engine.has_redis_types:
+                        yield from self._large_part(as_large(event.database, key, record))
+                        continue
                     command = _single_command(key, expire_ms, value_type, value)
                     yield KeyCommands(event.database, key, expire_ms, [command])
             elif not isinstance(event, LargeRecord):

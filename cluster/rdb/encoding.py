@@ -17,7 +17,7 @@ VALKEY_VERSION: Final = 80
 VALKEY_VERSION_MAX: Final = 81
 TIME_BYTES: Final = 8
 _LENGTH_32, _LENGTH_64, _INTEGER_8, _COMPRESSED = 0x80, 0x81, 0xC0, 0xC3  # first byte of a length or string
-_LZF_RATIO_MAX: Final = 88  # a back reference of 3 bytes stands for at most 264
+LZF_RATIO_MAX: Final = 88  # a back reference of 3 bytes stands for at most 264
 _LZF_ITEM_BYTES_MAX, _LZF_DISTANCE_MAX = 33, 8192
 _NOT_LZF: Final = "damaged: a compressed string cannot be decompressed"
 
@@ -163,14 +163,14 @@ def encode_time(time_ms: int) -> bytes:
 def decompress(lzf: bytes, size: int) -> bytes:
     """Decompress LZF data. Raises RdbError unless the result has `size` bytes."""
     plain, end = bytearray(), len(lzf)
-    if size > end * _LZF_RATIO_MAX or _decompress_into(plain, size, lzf, end) != end or len(plain) != size:
+    if size > end * LZF_RATIO_MAX or _decompress_into(plain, size, lzf, end) != end or len(plain) != size:
         raise RdbError(_NOT_LZF)
     return bytes(plain)
 
 
 def _decompress_into(plain: bytearray, size: int, lzf: bytes, end: int) -> int:
     """Call `lzf_decoder`, and raise RdbError if it fails."""
-    if (at := lzf_decoder(plain, min(size, len(plain) + len(lzf) * _LZF_RATIO_MAX), lzf, end)) < 0:
+    if (at := lzf_decoder(plain, min(size, len(plain) + len(lzf) * LZF_RATIO_MAX), lzf, end)) < 0:
         raise RdbError(_NOT_LZF)
     return at
 

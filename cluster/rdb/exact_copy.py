@@ -1,31 +1,31 @@
 """Converts chosen keys of a node's own snapshot to commands that re-create them exactly, for slot moves.
 
-Only RESTORE sets the times of a stream's consumers, and pending entries that were deleted. So an empty stream
-is restored with its groups, and then gets its entries. The file has the groups last, so unlike commands.py,
-this module reads ahead. Groups that exceed one command (about 1.5 million pending entries) are built with
-XCLAIM, which keeps everything except the consumers' times.
+Values keep the encoding of the engine that wrote the file, and nothing is left out. If that is impossible,
+the reader raises UnknownType, and the move uses DUMP.
 
-A module's value that exceeds one command becomes STAGE and RESTORE_STAGED, which the target translates for
-its engine (slot_moves/pieces.py).
+Only RESTORE sets the times of a stream's consumers, pending entries that were deleted, and what Redis 8 adds.
+So an empty stream is restored with all that, and then gets its entries. The file has the groups last, so
+unlike commands.py, this module reads ahead.
 
-Memory is bounded, except for up to 64 bytes for each pending entry of the current stream.
+A value that no commands can build is one payload: a module's value, an array, or a stream whose groups exceed
+one command (about 1.5 million pending entries). A payload that exceeds one command becomes STAGE and
+RESTORE_STAGED, which the target translates for its engine (slot_moves/pieces.py).
+
+Memory is bounded by the size of one command.
 """
 
-import heapq
 import struct
 from collections.abc import Callable, Generator, Iterator, Sequence
-from itertools import groupby, islice
 from typing import Final, Protocol
 
 from azimuth.cluster.rdb.commands import RESTORE_BYTES_MAX, KeyCommands
 from azimuth.cluster.rdb.encoding import (
-    TIME_BYTES,
+    VALKEY_VERSION,
+    UnknownType,
     crc64,
     encode_length,
     encode_string,
-    read_length,
     read_lengths,
-    skip_length,
 )
 from azimuth.cluster.rdb.large_values import (
     BATCH_BYTES,
@@ -39,15 +39,14 @@ from azimuth.cluster.rdb.large_values import (
     restore_command,
 )
 from azimuth.cluster.rdb.module_data import AnyName
-from azimuth.cluster.rdb.parser import Event, LargeRecord, Parser, Records, Refused, split_record
+from azimuth.cluster.rdb.parser import Event, LargeRecord, Parser, Records, Refused, as_large, split_record
 from azimuth.cluster.rdb.payload import payload_trailer
-from azimuth.cluster.rdb.values import ID_BYTES, NO_EXPIRY, Kind, Section, Type
+from azimuth.cluster.rdb.values import NO_EXPIRY, Kind, Section, Type
 
 PAYLOAD_BYTES_MAX: Final = VALUE_BYTES_MAX - (64 << 10)  # the rest is for the other words of RESTORE
 STAGE: Final = b"AZIMUTH.STAGE"  # with a key and the next part of its payload
 RESTORE_STAGED: Final = b"AZIMUTH.RESTORE-STAGED"  # with a key and options of RESTORE
-_DELETED_IDS_MAX: Final = 1000  # in one command
-_ID: Final = struct.Struct(">QQ")
+_WITHOUT_COMMANDS: Final = (Type.MODULE, Type.ARRAY, *STREAM_TYPES)  # unless `_Stream` converts them
 
 
 class KeyReader(Protocol):
@@ -110,9 +109,7 @@ class ExactReader:
             if isinstance(event, Records):
                 for key, record in zip(event.keys, event.records, strict=True):
                     if self._wants(key):
-                        expire_ms, value_type, value = split_record(record)
-                        commands = self._creating(restore_command(key, NO_EXPIRY, value_type, value))
-                        yield KeyCommands(event.database, key, expire_ms, commands)
+                        yield from self._convert_small(event.database, key, record)
             elif isinstance(event, Refused) and self._wants(event.key):
                 yield event
             elif isinstance(event, LargeRecord) and event.is_first and self._wants(event.key):
@@ -121,14 +118,30 @@ class ExactReader:
                 except TooLarge as error:
                     yield Refused(event.database, event.key, str(error))
 
+    def _convert_small(
+        self, database: int, key: bytes, record: bytes
+    ) -> Iterator[KeyCommands | Refused | None]:
+        self._check_omissions()
+        expire_ms, value_type, value = split_record(record)
+        if value_type is Type.HASH_EXPIRING and self._main.parser.version < VALKEY_VERSION:
+            yield from self._convert_large(as_large(database, key, record))  # Redis lacks this encoding
+        else:
+            commands = self._creating(restore_command(key, NO_EXPIRY, value_type, value))
+            yield KeyCommands(database, key, expire_ms, commands)
+
+    def _check_omissions(self) -> None:
+        if omissions := self._main.parser.omissions:
+            raise UnknownType(f"it has {omissions[0]}")
+
     def _convert_large(self, part: LargeRecord) -> Iterator[KeyCommands | Refused | None]:
         """Convert the value that begins with `part`."""
         expire_ms, value_type, _ = split_record(part.head)
-        value: LargeValue | _ModuleValue
-        if value_type is Type.MODULE:
-            value = _ModuleValue(part.key, self._restore_options(part.key))
+        self._check_omissions()
+        value: LargeValue | _Payload
+        convert = (yield from self._read_ahead(part, value_type)) if value_type in STREAM_TYPES else None
+        if convert is None and value_type in _WITHOUT_COMMANDS:
+            value = _Payload(part.key, value_type, self._restore_options(part.key))
         else:
-            convert = yield from self._read_ahead(part, value_type)
             value = LargeValue(part.key, value_type, NO_EXPIRY, replaces=False, convert=convert)
         exists = False
 
@@ -152,9 +165,7 @@ class ExactReader:
         yield KeyCommands(part.database, part.key, expire_ms, [])
 
     def _read_ahead(self, first: LargeRecord, value_type: Type) -> Generator[None, None, Convert | None]:
-        """Return the conversion of the value that begins with `first`, or None if the usual one is exact."""
-        if value_type not in STREAM_TYPES:
-            return None
+        """Return the conversion of the stream that begins with `first`, or None if there is no exact one."""
         value = _Stream(first.key, value_type)
         while True:
             event = yield from self._next_event(self._ahead)
@@ -191,7 +202,7 @@ class _Cursor:
     """A parser with its position in the file."""
 
     def __init__(self, record_bytes_max: int) -> None:
-        self.parser = Parser(AnyName(), record_bytes_max=record_bytes_max)
+        self.parser = Parser(AnyName(), record_bytes_max=record_bytes_max, keeps_redis_types=True)
         self.position = 0
         self.events: Iterator[Event] = iter(())
 
@@ -209,10 +220,8 @@ class _Stream:
         self._key, self._type = key, value_type
         self._converter = StreamConverter(key, value_type)
         self._state: Section | None = None
-        self._groups: bytearray | None = bytearray()  # encoded; None if they exceed one command
-        self._pending_ids: list[bytearray] = []  # of each group, in order
+        self._groups: bytearray | None = bytearray()  # all after the state; None if it exceeds one command
         self._sections = self._converted_sections = 0
-        self._placeholders = _Placeholders(key, [])
 
     def preview(self, section: Section) -> None:
         self._sections += 1
@@ -222,18 +231,9 @@ class _Stream:
             self._groups += section.data
             if len(self._groups) > PAYLOAD_BYTES_MAX:
                 self._groups = None
-        if section.kind is Kind.GROUP:
-            self._pending_ids.append(bytearray())
-        at = 0
-        while section.kind is Kind.GROUP_PENDING and at < len(section.data):
-            self._pending_ids[-1] += section.data[at : at + ID_BYTES]
-            at = skip_length(section.data, at + ID_BYTES + TIME_BYTES)
 
-    def conversion(self) -> Convert:
-        if self._groups is None:
-            self._placeholders = _Placeholders(self._key, self._pending_ids)
-        self._pending_ids = []
-        return self._commands
+    def conversion(self) -> Convert | None:
+        return None if self._groups is None else self._commands
 
     def _commands(self, section: Section) -> Iterator[Command]:
         assert self._state is not None, "the preview is complete"
@@ -241,15 +241,8 @@ class _Stream:
         if self._converted_sections == 1:
             yield self._restore_empty(self._state.data)
         elif section.kind is Kind.ELEMENTS:
-            for command in self._converter.commands(section):
-                yield from self._placeholders.add_before(command[2])
-                yield command
-        elif section.kind is Kind.STREAM_STATE:
-            yield from self._placeholders.add_before(None)
-        elif self._groups is None:
             yield from self._converter.commands(section)
         if self._converted_sections == self._sections:
-            yield from self._placeholders.delete(length=read_length(self._state.data, 0)[0])
             *_, set_id = self._converter.commands(self._state)
             yield set_id
 
@@ -257,50 +250,17 @@ class _Stream:
         """Return the RESTORE of the stream without entries. Of its `state`, only the number of added entries
         is kept, because an engine may limit the groups' counters to it."""
         empty = bytes(3) if self._type is Type.STREAM_1 else bytes(7) + state[read_lengths(state, 0, 7)[1] :]
-        value = encode_length(0) + empty + (self._groups or encode_length(0))
+        value = encode_length(0) + empty + (self._groups or b"")
         return restore_command(self._key, NO_EXPIRY, self._type, value)
 
 
-class _Placeholders:
-    """Temporary entries for the pending ids that a stream no longer has, because XCLAIM needs the entry."""
-
-    def __init__(self, key: bytes, pending_ids: Sequence[bytearray]) -> None:
-        self._key = key
-        self._ids = (it for it, _ in groupby(heapq.merge(*map(_ID.iter_unpack, pending_ids))))
-        self._next = next(self._ids, None)
-        self._has_real_entry = False
-        self._inner_ids = bytearray()  # of the placeholders that follow a real entry
-
-    def add_before(self, entry_id: bytes | None) -> Iterator[Command]:
-        """Yield the commands that add the placeholders before the next real entry, or with None all
-        others."""
-        if self._next is None:
-            return
-        real = None if entry_id is None else tuple(map(int, entry_id.split(b"-")))
-        while self._next is not None and (real is None or self._next <= real):
-            if self._next != real:
-                yield [b"XADD", self._key, b"%d-%d" % self._next, b"", b""]
-                if self._has_real_entry:
-                    self._inner_ids += _ID.pack(*self._next)
-            self._next = next(self._ids, None)
-        self._has_real_entry = True
-
-    def delete(self, length: int) -> Iterator[Command]:
-        """Yield the commands that leave the `length` real entries. The first placeholders are trimmed,
-        because XDEL raises the largest deleted id, which XSETID cannot reset to zero."""
-        ids = (b"%d-%d" % it for it in _ID.iter_unpack(self._inner_ids))
-        while some := list(islice(ids, _DELETED_IDS_MAX)):
-            yield [b"XDEL", self._key, *some]
-        yield [b"XTRIM", self._key, b"MAXLEN", b"%d" % length]
-
-
-class _ModuleValue:
-    """The conversion of a module's value to one RESTORE if that can hold it, and otherwise to the parts of
+class _Payload:
+    """The conversion of a value to one RESTORE if that can hold it, and otherwise to the parts of
     its payload. Its methods yield batches of commands, like those of `LargeValue`."""
 
-    def __init__(self, key: bytes, restore_options: Sequence[bytes]) -> None:
-        self._key, self._restore_options = key, restore_options
-        self._unsent = bytearray([Type.MODULE])
+    def __init__(self, key: bytes, value_type: Type, restore_options: Sequence[bytes]) -> None:
+        self._key, self._type, self._restore_options = key, value_type, restore_options
+        self._unsent = bytearray([value_type])
         self._crc = 0  # of the parts that have been yielded
         self._is_staged = False
 
@@ -314,7 +274,7 @@ class _ModuleValue:
             yield [[STAGE, self._key, part]]
 
     def finish(self) -> Iterator[list[Command]]:
-        self._unsent += payload_trailer(Type.MODULE, crc64(self._unsent, self._crc))
+        self._unsent += payload_trailer(self._type, crc64(self._unsent, self._crc))
         rest, self._unsent = bytes(self._unsent), bytearray()
         if self._is_staged:
             yield [[STAGE, self._key, rest], [RESTORE_STAGED, self._key, *self._restore_options]]

@@ -8,7 +8,7 @@ change is that file.
 from collections.abc import Iterable, Iterator
 from typing import Final
 
-from azimuth.cluster.rdb.encoding import UnknownType, crc64
+from azimuth.cluster.rdb.encoding import UnknownType, crc64, quoted
 from azimuth.cluster.rdb.module_data import AnyName
 from azimuth.cluster.rdb.packed import ListpackForm
 from azimuth.cluster.rdb.parser import Parser
@@ -26,12 +26,20 @@ class FileConverter:
 
     def __init__(self, form: ListpackForm) -> None:
         self.has_converted = False
+        self.first_key = b""  # that was converted
+        self.added_bytes = 0
         self.unknown: UnknownType | None = None
         self._edits: list[Edit] = []
-        self.parser = Parser(AnyName(), form=form, on_edit=self._edits.append)
+        self.parser = Parser(AnyName(), form=form, on_edit=self._on_edit)
         self._input = bytearray()  # received, but not yet returned
         self._position = 0  # of `_input` in the file
         self._input_crc = self._output_crc = 0
+
+    def _on_edit(self, edit: Edit) -> None:
+        if not self.has_converted:
+            self.has_converted, self.first_key = True, self.parser.key
+        self.added_bytes += len(edit.data) - (edit.end - edit.begin)
+        self._edits.append(edit)
 
     def feed(self, chunk: bytes) -> bytes:
         """Take the next bytes of the file, and return the next bytes of the result, if any."""
@@ -48,7 +56,6 @@ class FileConverter:
             return b""
         old = bytes(self._input[:size])
         new = apply_edits(old, self._position, self._edits)
-        self.has_converted |= bool(self._edits)
         self._edits.clear()
         del self._input[:size]
         self._position += size
@@ -69,6 +76,13 @@ class FileConverter:
         """Yield the result for the whole file `pieces`."""
         yield from filter(None, map(self.feed, pieces))
         yield self.finish()
+
+
+def two_forms_refusal(key: bytes) -> str:
+    return (
+        f"key {quoted(key)} has a value of 16,378 (or 2,097,146) bytes, which servers before and after "
+        "Valkey 9.1 and Redis 8.8 encode differently, and the wrong encoding crashes them"
+    )
 
 
 def needs_conversion(pieces: Iterable[bytes], form: ListpackForm) -> bool:

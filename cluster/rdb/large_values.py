@@ -38,7 +38,7 @@ Command = list[bytes]
 Convert = Callable[[Section], Iterator[Command]]  # yields the commands for the next section of a value
 
 VALUE_BYTES_MAX: Final = 64 << 20  # the engine's limit on a string, and so on an element or a payload
-STREAM_TYPES: Final = (Type.STREAM_1, Type.STREAM_2, Type.STREAM_3)
+STREAM_TYPES: Final = (Type.STREAM_1, Type.STREAM_2, Type.STREAM_3, Type.STREAM_4, Type.STREAM_5)
 BATCH_BYTES: Final = 256 << 10
 _ELEMENTS_MAX: Final = 1000  # in one command
 _ID: Final = struct.Struct(">QQ")

@@ -30,6 +30,7 @@ class ListpackForm(Enum):
     PADDED = "padded"
     UNPADDED = "unpadded"
     ANY = "any"  # both are read, so nothing is converted
+    UNKNOWN = "unknown"  # of a server that cannot be probed; any listpack that has two forms gets the other
 
 
 def _checked(decode: Callable[[bytes], Iterator[bytes]]) -> Callable[[bytes], list[bytes]]:
@@ -90,6 +91,9 @@ def listpack_elements(data: bytes) -> Iterator[bytes]:
 
 def in_form(data: bytes, form: ListpackForm) -> bytes:
     """Return a listpack in `form`, which must not be ANY. Returns `data` itself if it has that form."""
+    if form is ListpackForm.UNKNOWN:
+        padded = in_form(data, ListpackForm.PADDED)
+        return in_form(data, ListpackForm.UNPADDED) if padded is data else padded
     # 7F equals 00 FF: a set high bit means that the size has another byte before this one.
     old, new = (b"\x7f", b"\0\xff") if form is ListpackForm.PADDED else (b"\0\xff", b"\x7f")
     if old + b"\xff" not in data:

@@ -115,6 +115,13 @@ def split_record(record: bytes) -> tuple[int, Type, bytes]:
     return expire_ms, _TYPES[record[at]], record[skip_string(record, at + 1) :]
 
 
+def as_large(database: int, key: bytes, record: bytes) -> LargeRecord:
+    """Return the whole record of a collection with a count, such as a hash, as one part of a large one."""
+    value = split_record(record)[2]
+    elements = Section(Kind.ELEMENTS, value[skip_length(value, 0) :])
+    return LargeRecord(database, key, record[: -len(value)], elements, is_first=True, is_last=True)
+
+
 _TYPES: Final = {int(each): each for each in Type}
 
 
@@ -127,19 +134,22 @@ class Parser:
         *,
         record_bytes_max: int = RECORD_BYTES_MAX,
         element_bytes_max: int | None = None,
+        keeps_redis_types: bool = False,
         form: ListpackForm = ListpackForm.ANY,
         on_edit: Callable[[Edit], object] = lambda edit: None,
     ) -> None:
         """`module_types` are the names of the data types of the cluster's modules. An element of a collection
         that is larger than `element_bytes_max` is an error. Listpacks are converted to `form`. `on_edit` is
-        called for each of those, and for each record that is left out because no engine reads it."""
+        called for each of those, and for each record that is left out because no engine reads it.
+        `keeps_redis_types` is described in `ValueReader`."""
         self.version = 0  # known after the header
         self.is_complete = False  # the end has been read, and the checksum is right
         self.has_expiring_fields = False  # the records need version 80 instead of 11
+        self.key = b""  # the last one whose value is no single small string
         self.declared_keys: dict[int, int] = {}  # by database; old files do not declare them
         self._buffer = Buffer(element_bytes_max)
         self._module_types = module_types
-        self._form, self._on_edit = form, on_edit
+        self._keeps_redis_types, self._form, self._on_edit = keeps_redis_types, form, on_edit
         self._record_bytes_max = record_bytes_max
         self._values = ValueReader(self._buffer, is_valkey=False, module_types=module_types)
         self._batch = Records(0, [], [])
@@ -195,6 +205,7 @@ class Parser:
             buffer,
             is_valkey=is_valkey,
             module_types=self._module_types,
+            keeps_redis_types=self._keeps_redis_types,
             form=self._form,
             on_edit=self._on_edit,
         )
@@ -267,7 +278,7 @@ class Parser:
     def _key(self, number: int, expiry: bytes) -> Iterator[Event | None]:
         """Read a key and its value of type `number`. `expiry` is the encoded start of its record."""
         name = yield from self._buffer.raw(skip_string)
-        key, _ = read_string(name, 0)
+        key = self.key = read_string(name, 0)[0]
         database, values = self._batch.database, self._values
         held, size, is_first = list[Section](), 0, True
         try:

@@ -7,6 +7,7 @@ from azimuth.cluster.rdb import bloom
 from azimuth.cluster.rdb.buffer import Buffer
 from azimuth.cluster.rdb.encoding import (
     COMMON_VERSION,
+    LZF_RATIO_MAX,
     VALKEY_VERSION,
     RdbError,
     crc64,
@@ -15,7 +16,7 @@ from azimuth.cluster.rdb.encoding import (
     read_time,
     skip_string,
 )
-from azimuth.cluster.rdb.packed import ListpackForm
+from azimuth.cluster.rdb.packed import PADDED_BYTES_MIN, ListpackForm
 from azimuth.cluster.rdb.parser import KEY_METADATA, read_byte, skip_key_metadata
 from azimuth.cluster.rdb.values import (
     NO_EXPIRY,
@@ -36,6 +37,9 @@ _NEWER_TYPES: Final[dict[int, int]] = {
     Type.SET_LISTPACK: COMMON_VERSION,
     Type.STREAM_3: COMMON_VERSION,
     Type.HASH_EXPIRING: VALKEY_VERSION,
+    Type.STREAM_4: 13,
+    Type.STREAM_5: 14,
+    Type.ARRAY: 14,
 }
 # A listpack is decompressed in one step, which blocks the node. Redis's default limit is 64 kB.
 _LISTPACK_BYTES_MAX: Final = 4 << 20
@@ -186,7 +190,8 @@ def _has_right_checksum(payload: bytes, *, is_redis: bool) -> bool:
 
 def _form_conversion(payload: bytes, form: ListpackForm, bytes_max: int) -> Generator[None, None, bytes]:
     """Convert a payload as `payload_in_form` does, in steps. Listpacks above `bytes_max` stay as they are."""
-    if form is ListpackForm.ANY or not is_known_version(version := payload_version(payload)):
+    version, is_small = payload_version(payload), len(payload) * LZF_RATIO_MAX < PADDED_BYTES_MIN
+    if form is ListpackForm.ANY or is_small or not is_known_version(version):
         return payload
     is_redis = COMMON_VERSION < version < VALKEY_VERSION
     if payload[0] not in _LISTPACK_TYPES and not (is_redis and payload[0] in _REDIS_LISTPACK_TYPES):

@@ -5,6 +5,7 @@
 3. A list, set, sorted set or hash of more than `PIECE_BYTES` becomes several values. The engine still decodes
    every element, but cannot notice a member that occurs in two pieces. Other values are never split.
 4. Function libraries and the data that modules keep outside of keys are always copied.
+5. So is everything from an unknown type on, because it cannot be skipped. Those keys stay in memory.
 """
 
 from collections.abc import Callable, Iterator
@@ -15,6 +16,7 @@ from azimuth.cluster.rdb.encoding import (
     TIME_BYTES,
     VALKEY_VERSION,
     Skip,
+    UnknownType,
     encode_length,
     encode_time,
     read_length,
@@ -58,17 +60,30 @@ class TrialFile(Parser):
         super().__init__()
         self.is_written = False  # the rewritten file is complete
         self._keys = keys
+        self._has_unknown_type = False
         self._write = write
         self._input = bytearray()  # received, and neither copied nor dropped yet
 
     def add(self, chunk: bytes) -> None:
         """Process the next bytes of the original. Raises RdbError if they cannot be parsed."""
         self._input += chunk
-        for _ in self.feed(chunk):
-            pass
-        if self.is_complete and not self.is_written:
+        try:
+            for _ in () if self._has_unknown_type else self.feed(chunk):
+                pass
+        except UnknownType:
+            self._has_unknown_type = True
+        if self._has_unknown_type:
+            self._write(bytes(self._input[: -len(_TRAILER)]))
+            del self._input[: -len(_TRAILER)]
+        elif self.is_complete and not self.is_written:
             self._write(self._take()[: -len(_TRAILER)])
             self._end()
+
+    def finish(self) -> None:
+        if self._has_unknown_type and self._input[0] == END and len(self._input) == len(_TRAILER):
+            self._end()
+        else:
+            super().finish()
 
     def _end(self) -> None:
         self._write(_TRAILER)

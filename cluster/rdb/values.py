@@ -35,6 +35,7 @@ from azimuth.cluster.rdb.encoding import (
     encode_string,
     encode_time,
     read_length,
+    read_lengths,
     read_string,
     read_string_header,
     read_time,
@@ -60,7 +61,7 @@ _MODULE_NAME_LETTERS: Final = "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvw
 
 
 class Type(IntEnum):
-    """The value types of the engine's format. All but the last have the same number in Redis."""
+    """The value types of the engine's format. Those below 22 have the same number in Redis."""
 
     STRING = 0
     LIST = 1
@@ -83,13 +84,17 @@ class Type(IntEnum):
     SET_LISTPACK = 20
     STREAM_3 = 21
     HASH_EXPIRING = 22
+    # Types of Redis 8, which only a reader that keeps them returns:
+    STREAM_4 = 26
+    STREAM_5 = 27
+    ARRAY = 28
 
 
 # The types whose value is a single string.
 SINGLE_STRING_TYPES: Final = frozenset({0, 9, 10, 11, 12, 13, 16, 17, 20})
 SINGLE_LISTPACK_TYPES: Final = frozenset({16, 17, 20})
 PLAIN_NODE: Final = 1  # the prefix of a list node that is one element instead of a listpack
-_MODULE_PRERELEASE, _STREAM_4, _STREAM_5 = 6, 26, 27
+_MODULE_PRERELEASE: Final = 6
 
 
 class Kind(Enum):
@@ -153,19 +158,21 @@ class ValueReader:
         *,
         is_valkey: bool,
         module_types: Container[str] = (),
+        keeps_redis_types: bool = False,
         form: ListpackForm = ListpackForm.ANY,
         on_edit: Callable[[Edit], object] = lambda edit: None,
         listpack_bytes_max: int = 512 << 20,
     ) -> None:
         """`on_edit` is called for each listpack that is converted to `form`. `listpack_bytes_max` limits the
-        decompressed size of the listpacks that a conversion decodes."""
+        decompressed size of the listpacks that a conversion decodes. With `keeps_redis_types`, the types
+        whose conversion loses something are copied."""
         self.refusal = ""
         self.omissions: set[str] = set()
         self.has_converted = False  # some value so far has got another type
         self._form, self._on_edit = form, on_edit
         self._listpack_bytes_max = listpack_bytes_max
         self._buffer = buffer
-        self._types = _VALKEY_TYPES if is_valkey else _REDIS_TYPES
+        self._types = _VALKEY_TYPES if is_valkey else _KEPT_REDIS_TYPES if keeps_redis_types else _REDIS_TYPES
         self._module_types = module_types
         self._templates: dict[int, list[bytes]] = {}  # the encoded field names of each hash template
 
@@ -369,7 +376,7 @@ class ValueReader:
 
     # -- streams --
 
-    def _stream(self, number: int) -> Sections:
+    def _stream(self, number: int, *, is_kept: bool = False) -> Sections:
         buffer, is_first = self._buffer, number == Type.STREAM_1
         yield from self._listpack_nodes(skip_string)
         yield Section(Kind.STREAM_STATE, (yield from buffer.raw(_skip_lengths(3 if is_first else 8))))
@@ -379,9 +386,14 @@ class ValueReader:
             group = yield from buffer.raw(skip_all(skip_string, _skip_lengths(2 if is_first else 3)))
             yield Section(Kind.GROUP, group)
             yield from self._collection(_skip_pending_entry, Kind.GROUP_PENDING)
-            yield from self._consumers_and_released() if number == _STREAM_5 else self._consumers(number)
-        if number >= _STREAM_4:
-            yield from self._skip_producers()
+            if number == Type.STREAM_5 and not is_kept:
+                yield from self._consumers_and_released()
+                continue
+            yield from self._consumers(number)
+            if number == Type.STREAM_5:  # the entries that XNACK has released
+                yield from self._collection(skip_bytes(ID_BYTES), Kind.BYTES)
+        if number >= Type.STREAM_4:
+            yield from self._producers(is_kept=True) if is_kept else skipped(self._producers(is_kept=False))
 
     def _consumers(self, number: int) -> Sections:
         count = yield from self._buffer.read(read_length)
@@ -398,7 +410,7 @@ class ValueReader:
         the consumers, so they are buffered: 16 bytes for each pending entry.
         """
         consumers, name_sizes = list[Section](), set[int]()
-        for section in self._consumers(_STREAM_5):
+        for section in self._consumers(Type.STREAM_5):
             if section is not None:
                 consumers.append(section)
                 if section.kind is Kind.CONSUMER:
@@ -421,24 +433,30 @@ class ValueReader:
         while merged := b"".join(islice(ids, _MERGED_IDS_MAX)):
             yield Section(Kind.CONSUMER_PENDING, merged)
 
-    def _skip_producers(self) -> Sections:
-        """Skip the ids by which a stream of Redis 8.6 recognizes a repeated XADD."""
-        yield from self._buffer.raw(_skip_lengths(2))
-        for _ in range((yield from self._buffer.read(read_length))):
-            yield Section(Kind.PROGRESS, (yield from self._buffer.raw(skip_string)))
-            self.omissions.add("the streams' records of idempotent producers (XADD IDMP)")
-            yield from skipped(self._collection(skip_all(skip_string, _skip_lengths(2))))
-        yield from self._buffer.raw(_skip_lengths(2))
+    def _producers(self, *, is_kept: bool) -> Sections:
+        """Copy the ids by which a stream of Redis 8.6 recognizes a repeated XADD."""
+        yield Section(Kind.BYTES, (yield from self._buffer.raw(_skip_lengths(2))))
+        count = yield from self._buffer.read(read_length)
+        yield Section(Kind.COUNT, encode_length(count))
+        for _ in range(count):
+            yield Section(Kind.BYTES, (yield from self._buffer.raw(skip_string)))
+            if not is_kept:
+                self.omissions.add("the streams' records of idempotent producers (XADD IDMP)")
+            yield from self._collection(skip_all(skip_string, _skip_lengths(2)), Kind.BYTES)
+        yield Section(Kind.BYTES, (yield from self._buffer.raw(_skip_lengths(2))))
 
     # -- arrays --
 
     def _array(self) -> Sections:
-        self.refusal = "it is an array, a type of Redis 8.8 that Valkey does not have"
-        count = yield from self._buffer.read(read_length)
-        if (yield from self._buffer.read(read_length)):  # whether it has an insert position
-            yield from self._buffer.read(read_length)
+        (count, has_position) = yield from self._buffer.read(lambda data, at: read_lengths(data, at, 2))
+        position = yield from self._buffer.raw(_skip_lengths(1 if has_position else 0))  # of the next insert
+        yield Section(Kind.BYTES, encode_length(count) + encode_length(has_position) + position)
         for run in self._buffer.runs(count, _skip_array_element):
-            yield None if run is None else Section(Kind.PROGRESS, run)
+            yield None if run is None else Section(Kind.BYTES, run)
+
+    def _refused_array(self) -> Sections:
+        self.refusal = "it is an array, a type of Redis 8.8 that Valkey does not have"
+        return skipped(self._array())
 
 
 def skip_module_data(data: bytes, at: int) -> int:
@@ -514,11 +532,17 @@ _REDIS_TYPES: Final[_Readers] = {
     23: (Type.HASH_EXPIRING, partial(ValueReader._redis_expiring_listpack, has_minimum=False)),
     24: (Type.HASH_EXPIRING, partial(ValueReader._redis_expiring_hash, has_minimum=True)),
     25: (Type.HASH_EXPIRING, partial(ValueReader._redis_expiring_listpack, has_minimum=True)),
-    _STREAM_4: (Type.STREAM_3, partial(ValueReader._stream, number=_STREAM_4)),
-    _STREAM_5: (Type.STREAM_3, partial(ValueReader._stream, number=_STREAM_5)),
-    28: (Type.LIST, ValueReader._array),
+    26: (Type.STREAM_3, partial(ValueReader._stream, number=26)),
+    27: (Type.STREAM_3, partial(ValueReader._stream, number=27)),
+    28: (Type.LIST, ValueReader._refused_array),
     29: (Type.HASH, partial(ValueReader._template_hash, is_packed=True, is_reference=False)),
     30: (Type.HASH, partial(ValueReader._template_hash, is_packed=True, is_reference=True)),
     31: (Type.HASH, partial(ValueReader._template_hash, is_packed=False, is_reference=False)),
     32: (Type.HASH, partial(ValueReader._template_hash, is_packed=False, is_reference=True)),
+}
+_KEPT_REDIS_TYPES: Final[_Readers] = {
+    **_REDIS_TYPES,
+    26: (Type.STREAM_4, partial(ValueReader._stream, number=26, is_kept=True)),
+    27: (Type.STREAM_5, partial(ValueReader._stream, number=27, is_kept=True)),
+    28: (Type.ARRAY, ValueReader._array),
 }

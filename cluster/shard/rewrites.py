@@ -49,6 +49,14 @@ def stream_options_end(words: Words) -> int:
     return at
 
 
+def producer_option(words: Words) -> Words:
+    """Return the option IDMP or IDMPAUTO of an XADD with its values, or an empty list."""
+    at = 2
+    while (size := _stream_option_size(words, at)) and not words[at].lower().startswith(b"idmp"):
+        at += size
+    return words[at : at + size]
+
+
 def _stream_options(words: Words) -> Words:
     """Remove the options of XADD and XTRIM that do not affect the entries.
 

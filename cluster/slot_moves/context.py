@@ -39,7 +39,7 @@ class MoveFailed(Exception):
 class KeySnapshot(Protocol):
     """Some keys as of one committed offset. It must be closed."""
 
-    failure: str  # why there will be no snapshot
+    failure: str  # why there will be no snapshot, or why `read` has ended before the last key
 
     def poll(self) -> Offset | None:
         """Return the snapshot's offset, or None if it does not exist yet."""

@@ -7,11 +7,12 @@ snapshot, because DUMP would block the engine.
 
 from collections.abc import Generator, Iterable, Iterator, Sequence
 from dataclasses import dataclass
+from itertools import chain
 from typing import Final
 
 from azimuth.cluster.rdb.encoding import quoted
 from azimuth.cluster.rdb.exact_copy import RESTORE_STAGED, STAGE
-from azimuth.cluster.rdb.large_values import VALUE_BYTES_MAX
+from azimuth.cluster.rdb.large_values import BATCH_BYTES, VALUE_BYTES_MAX
 from azimuth.cluster.rdb.payload import has_expiring_fields
 from azimuth.cluster.shard.routing.slots import keys_in
 from azimuth.cluster.slot_moves import requests
@@ -87,6 +88,7 @@ class Copier:
         self._standing = b"IDLETIME"
         self._snapshot: KeySnapshot | None = None
         self._snapshot_failure = ""
+        self._stages_dumps = False  # no later snapshot would be readable, so DUMP must do for any size
         self._is_first_copy = True
         self._followed_feeders = 0  # how many of `Writes.feeding_lists` the last snapshot has read
         self._whole: set[bytes] = set()  # large values of modules, whose payloads may fit into one piece
@@ -243,7 +245,8 @@ class Copier:
             if len(payload) > SNAPSHOT_BYTES and self._maybe_defer(key, len(payload)):
                 continue
             if has_fields := has_expiring_fields(payload):
-                commands.append((b"UNLINK", key))  # RESTORE fails if all fields have expired
+                if len(payload) <= VALUE_BYTES_MAX:
+                    commands.append((b"UNLINK", key))  # RESTORE fails if all fields have expired
                 writes.watched.pop(key, None)
             elif key in writes.watched:
                 writes.watched[key] = expires_ms != NO_EXPIRY
@@ -251,13 +254,23 @@ class Copier:
             if is_followed:
                 writes.followed[key] = has_fields
             time = b"0" if is_followed or expires_ms == NO_EXPIRY else b"%d" % expires_ms
-            restore = (b"RESTORE", key, time, payload, b"REPLACE", b"ABSTTL")
-            commands.append((*restore, standing, b"%d" % use) if type(use) is int else restore)
+            options = (standing, b"%d" % use) if type(use) is int else ()
+            if len(payload) > VALUE_BYTES_MAX:
+                yield from self._stage(key, payload, options, sizes[key])
+                commands += [(b"PEXPIREAT", key, time)] if time != b"0" else []
+                continue
+            commands.append((b"RESTORE", key, time, payload, b"REPLACE", b"ABSTTL", *options))
         dumped_bytes = sum(map(len, filter(None, payloads)))
         if dumped_bytes > max(2 * memory_bytes, requests.PIECE_BYTES):  # the sizes come from samples
             yield from self._write(commands)
         else:
             yield from self.target.write(commands, memory_bytes)
+
+    def _stage(self, key: bytes, payload: bytes, options: Sequence[bytes], memory_bytes: int) -> Steps:
+        """Replace the target's copy of `key` with a DUMP payload that is too large for one command."""
+        parts = ((STAGE, key, payload[at : at + BATCH_BYTES]) for at in range(0, len(payload), BATCH_BYTES))
+        yield from self._write(chain([(b"UNLINK", key)], parts))
+        yield from self._restore_staged((RESTORE_STAGED, key, *options), max(memory_bytes, len(payload)))
 
     def _maybe_defer(self, key: bytes, size: int) -> bool:
         """Leave a key whose DUMP payload has `size` bytes to the next snapshot, if that is possible. Raises
@@ -266,7 +279,7 @@ class Copier:
             self._whole.discard(key)
         if self._needs_snapshot(key, size):
             self.large[key] = size
-        elif size > VALUE_BYTES_MAX:
+        elif size > VALUE_BYTES_MAX and not self._stages_dumps:
             raise self._too_large(key, size)
         return key in self.large
 
@@ -313,7 +326,7 @@ class Copier:
                 if sizes[key] > WINDOW_BYTES_MAX and key in self.rebuilt and self.rebuilt[key].is_one_payload:
                     del self.rebuilt[key]  # one window could hold all of it, and the payload has a checksum
             for key in split if self._snapshot_failure else ():
-                if sizes[key] > 4 * VALUE_BYTES_MAX:  # not even worth a DUMP
+                if sizes[key] > 4 * VALUE_BYTES_MAX and not self._stages_dumps:  # not even worth a DUMP
                     raise self._too_large(key, sizes[key])
                 whole.append(key)
         yield from self.copy_again([key for key in whole if key not in self.writes.followed], follows=True)
@@ -360,6 +373,10 @@ class Copier:
                 yield from self._count(size)
             yield from self._parse_committed()
         snapshot.close()
+        if snapshot.failure:
+            self._snapshot_failure, self._stages_dumps = snapshot.failure, True
+            writes.mark_dirty(keys)
+            self.rebuilt = {key: limit for key, limit in self.rebuilt.items() if key not in keys}
         yield from writes.end_postponing()
         yield from self.advance(writes.offset)
 

@@ -5,7 +5,7 @@ from functools import partial
 
 from azimuth.cluster.node.psync.full_sync import ChunkReader
 from azimuth.cluster.rdb.commands import KeyCommands
-from azimuth.cluster.rdb.encoding import RdbError, quoted
+from azimuth.cluster.rdb.encoding import RdbError, UnknownType, quoted
 from azimuth.cluster.rdb.exact_copy import KeyDecoder
 from azimuth.cluster.rdb.large_values import Command
 from azimuth.cluster.rdb.parser import Refused
@@ -60,6 +60,9 @@ class NodeKeySnapshot:
                 yield from self._in_background(lambda: None)  # it runs after the read
             self._events = self._reader.feed(chunk)
         batch = yield from self._in_background(partial(_next_batch, self._events))
+        if isinstance(batch, UnknownType):
+            self.failure = f"the snapshot cannot be read: {batch}"
+            return None
         if isinstance(batch, Exception):
             raise MoveFailed(f"a large key cannot be read from the snapshot: {batch}")
         if batch is None:

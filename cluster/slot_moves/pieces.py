@@ -61,7 +61,7 @@ class Pieces:
         self._failure: MoveFailed | None = None
         self._settling: Settling | None = None
         self._free_bytes: int | None = 0  # below maxmemory; None without that limit
-        self._evictions = ""
+        self._evictions = 0
         self._has_written = self._has_expiry = False
 
     @property
@@ -193,8 +193,9 @@ class Pieces:
             self._has_written = True
             self._check_writes(piece.writes, replies)
         info = parse_info(text)
-        evictions, self._evictions = self._evictions, info.get("evicted_keys", "0")
-        if self._has_written and evictions != self._evictions:
+        evictions, self._evictions = self._evictions, int(info.get("evicted_keys", 0))
+        # CONFIG RESETSTAT sets the counter to 0. A hidden eviction shows in the effects or the comparison.
+        if self._has_written and self._evictions not in (evictions, 0):
             raise MoveFailed("it has reached its maxmemory: raise that, or move fewer slots")
         limit, used, uncounted = (
             int(info.get(name, 0)) for name in ("maxmemory", "used_memory", "mem_not_counted_for_evict")
@@ -252,7 +253,7 @@ def _sets_expiry(command: Command) -> bool:
     return command[0].endswith(b"PEXPIREAT")
 
 
-# -- a module's value that is too large for a log entry ------------------------------------------------------
+# -- a payload that is too large for a log entry -------------------------------------------------------------
 # No command builds such a value in parts. So its payload is *staged*: it is appended to a string under the
 # arriving key's own name, which is hidden, replicated and cleaned up like any arriving key. A script then
 # replaces the string with the value. The log gets that script instead of its effect, so every engine runs it.

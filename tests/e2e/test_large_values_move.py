@@ -6,6 +6,7 @@ from concurrent.futures import ThreadPoolExecutor, wait
 import pytest
 
 from azimuth.cluster.shard.routing.slots import key_slot
+from tests.rdb.samples import ENGINES
 from tests.support import modules
 from tests.support.programs import azimuth_json
 
@@ -71,8 +72,10 @@ def test_values_whose_first_elements_are_short_are_not_read_in_one_reply(make_cl
         assert client.xlen("{b}jobs") == 1_030 and client.llen("{b}compressible") == 30_030
 
 
-def test_large_values_of_each_type_pass_the_comparison_while_they_are_written(make_cluster):
-    cluster, rng = make_cluster(shards=2, replicas=0), random.Random(1)
+@pytest.mark.parametrize("kind", ENGINES)
+def test_large_values_of_each_type_pass_the_comparison_while_they_are_written(make_cluster, kind):
+    engine = ENGINES[kind]() or pytest.skip(f"{kind} is not installed")
+    cluster, rng = make_cluster(shards=2, replicas=0, engine=engine), random.Random(1)
     with cluster.client() as client, ThreadPoolExecutor(1) as pool:
 
         def add(prefix, count):

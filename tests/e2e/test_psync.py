@@ -4,8 +4,7 @@ import random
 import shutil
 import socket
 import subprocess
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from pathlib import Path
 
 import hiredis
@@ -16,10 +15,11 @@ from azimuth.cluster.backups.commands.catalog import no_report
 from azimuth.cluster.backups.commands.restore import bulk_load
 from azimuth.cluster.system.security.master_keys import FileProvider
 from azimuth.cluster.types import NodeId
+from tests.e2e.followers import follow, is_linked, stock_server
 from tests.support.importing import import_file
 from tests.support.programs import run_azimuth
 from tests.support.running_cluster import RunningCluster
-from tests.support.stock_engine import Connection, redis8_binary, redis_binary, stock_engine, valkey_binary
+from tests.support.stock_engine import Connection, redis8_binary, redis_binary
 from tests.support.waiting import DEADLINE_S, wait_until
 
 pytestmark = pytest.mark.e2e
@@ -28,22 +28,6 @@ MakeCluster = Callable[..., RunningCluster]
 PASSWORD = "a-password-of-this-test"
 LIBRARY = "#!lua name=lib\nredis.register_function('peek', function(k, a) return redis.call('GET', a[1]) end)"
 needs_redis_cli = pytest.mark.skipif(shutil.which("redis-cli") is None, reason="redis-cli is not installed")
-
-
-@contextmanager
-def stock_server(*options: str, binary: str | None = None) -> Iterator[Connection]:
-    options = ("--enable-debug-command", "yes", *options)
-    with stock_engine(binary or valkey_binary(), *options) as server, server.connect() as connection:
-        yield connection
-
-
-def follow(server: Connection, cluster: RunningCluster, node: NodeId) -> None:
-    host, port = cluster.address(node)
-    assert server.call(b"REPLICAOF", host.encode(), b"%d" % port) == b"OK"
-
-
-def is_linked(server: Connection) -> bool:
-    return b"master_link_status:up" in server.call(b"INFO", b"replication")
 
 
 def wait_equal(server: Connection, cluster: RunningCluster, shard: str = "0001") -> None:
@@ -204,7 +188,8 @@ def test_redis_never_looks_in_sync_without_a_write_that_it_cannot_apply(cluster:
         wait_until(lambda: not is_linked(server), "the link is down")
         offset = int(server.call(b"INFO").partition(b"master_repl_offset:")[2].split()[0])
         assert offset < goal
-        client.execute_command("REPLCONF", "capa", "rdb-channel-repl")  # as Redis 8 does when it retries
+        # As Redis 8 does when it retries:
+        client.execute_command("REPLCONF", "listening-port", 1, "capa", "rdb-channel-repl")
         with pytest.raises(redis.ResponseError, match="RESTORE of a hash with expiring fields"):
             client.execute_command("PSYNC", client.info()["master_replid"], offset + 1)
 

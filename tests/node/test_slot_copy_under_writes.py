@@ -100,6 +100,22 @@ def test_key_from_a_snapshot_is_compared_while_a_client_writes_it(copied, monkey
     assert ("differs from the original" in export.trouble) == bool(export.left) == (copied != b"2")
 
 
+def test_key_is_dumped_if_the_snapshot_turns_out_to_have_an_unknown_type(monkeypatch):
+    monkeypatch.setattr(copier, "SNAPSHOT_BYTES", 1)
+    world = with_shards()
+    moves, client = world.primary(FIRST).node.moves, world.client(world.primary(FIRST))
+    client.call("RPUSH", "{b}list", 1, 2)
+    snapshot = SlowSnapshot(moves.host.offsets()[0])
+    monkeypatch.setattr(moves.host, "read_snapshot", lambda keys: snapshot)
+    export = moves.start({key_slot(b"b")}, SECOND_SHARD)
+    world.run_until(lambda: snapshot.unread == [b"2"])
+    assert client.call("RPUSH", "{b}list", 3) == 3
+    snapshot.unread, snapshot.failure = [], "it has the value type 23"
+    world.run_until(lambda: moves.export is None)
+    assert not export.left
+    assert world.client(world.primary(SECOND_SHARD)).call("LRANGE", "{b}list", 0, -1) == [b"1", b"2", b"3"]
+
+
 def test_large_key_that_clients_keep_replacing_needs_only_one_snapshot(monkeypatch):
     monkeypatch.setattr(copier, "SNAPSHOT_BYTES", 1)
     world, values = with_shards(), count()

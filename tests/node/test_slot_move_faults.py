@@ -6,7 +6,7 @@ from itertools import count
 import pytest
 
 from azimuth.cluster.shard.routing.slots import key_slot
-from azimuth.cluster.slot_moves import copier, manager, requests, source
+from azimuth.cluster.slot_moves import copier, manager, pieces, requests, source
 from azimuth.cluster.slot_moves.messages import MoveAnswer, MoveOver, MovePiece, MoveRequest
 from azimuth.cluster.types import ShardId
 from tests.node.sharded_world import FIRST, SECOND, SECOND_SHARD, key_of, with_shards
@@ -104,6 +104,15 @@ def test_no_key_is_lost_or_left_behind_if_a_primary_crashes_at_any_request(shard
         move.world.run(SECOND)
         move.finish(within_us=3 * SECOND)
         assert move.has_had_fault
+
+
+@pytest.mark.parametrize(("later_evictions", "succeeds"), [(0, True), (2, False), (8, False)])
+def test_reset_of_the_statistics_is_not_taken_for_an_eviction(later_evictions, succeeds, monkeypatch):
+    move, counts = Move(monkeypatch), iter([7, 7])
+    monkeypatch.setattr(pieces, "parse_info", lambda text: {"evicted_keys": next(counts, later_evictions)})
+    export = move.moves.start(move.slots, SECOND_SHARD)
+    move.finish(within_us=SECOND)
+    assert (move.arrived == move.slots) == succeeds == ("maxmemory" not in export.trouble)
 
 
 def test_move_ends_and_keeps_its_keys_if_a_large_key_can_get_no_snapshot(monkeypatch):

@@ -6,6 +6,7 @@ import pytest
 from azimuth.cluster.front.protocol.resp import encode_command
 from azimuth.cluster.node.psync.compatibility import Redis70Check
 from azimuth.cluster.node.psync.stream_edits import edit_effects
+from azimuth.cluster.node.psync.unsupported import Follower
 from azimuth.cluster.runtime.valkey.rdb_version import claim_common_version
 from tests.support.stock_engine import redis_binary, stock_engine, valkey_binary
 
@@ -16,10 +17,8 @@ def test_only_messages_are_masked_and_no_length_changes() -> None:
     lookalike = encode_command([b"SET", b"key", encode_command([b"PUBLISH", b"a", b"b"])])
     messages = encode_command([b"publish", b"news", b""]) + encode_command([b"SPUBLISH", b"c", b"text"])
     masked = encode_command([b"publish", b"----", b""]) + encode_command([b"SPUBLISH", b"-", b"----"])
-    assert (
-        edit_effects(lookalike + messages, masks_messages=True, relabels_payloads=True) == lookalike + masked
-    )
-    assert edit_effects(messages, masks_messages=False, relabels_payloads=True) == messages
+    assert edit_effects(lookalike + messages, Follower(), masks_messages=True) == lookalike + masked
+    assert edit_effects(messages, Follower(), masks_messages=False) == messages
 
 
 @pytest.mark.skipif(redis_binary() is None, reason="redis-server is not installed")
@@ -37,7 +36,7 @@ def test_redis_accepts_relabeled_payloads_of_valkey() -> None:
         for command in commands:
             assert isinstance(redis.call(*command), hiredis.ReplyError)
             reader = hiredis.Reader()
-            reader.feed(edit_effects(encode_command(command), masks_messages=False, relabels_payloads=True))
+            reader.feed(edit_effects(encode_command(command), Follower(), masks_messages=False))
             assert redis.call(*reader.gets()) == b"OK"
         assert (redis.call(b"HGET", b"key", b"field"), redis.call(b"FCALL", b"f", b"0")) == (b"value", 7)
 

@@ -6,7 +6,7 @@ import pytest
 from azimuth.cluster.front.protocol.resp import encode_command
 from azimuth.cluster.node.psync.options import Options
 from azimuth.cluster.node.psync.stream_edits import edit_effects
-from azimuth.cluster.node.psync.unsupported import Server, UnsupportedWrite
+from azimuth.cluster.node.psync.unsupported import Follower, Server, UnsupportedWrite
 from tests.support.stock_engine import redis8_binary, redis_binary, stock_engine, valkey_binary
 
 LATE = "9999999999999"
@@ -44,13 +44,13 @@ def test_write_is_held_back_exactly_if_the_server_refuses_it(effects, server, bi
         pytest.skip("this Redis is not installed")
     with stock_engine(binary) as engine, engine.connect() as follower:
         for words in effects:
-            options, reader = {"masks_messages": False, "relabels_payloads": True}, hiredis.Reader()
-            reader.feed(edit_effects(encode_command(words), **options))
+            options, reader = {"masks_messages": False}, hiredis.Reader()
+            reader.feed(edit_effects(encode_command(words), Follower(), **options))
             if isinstance(follower.call(*reader.gets()), hiredis.ReplyError):
                 with pytest.raises(UnsupportedWrite):
-                    edit_effects(encode_command(words), server=server, **options)
+                    edit_effects(encode_command(words), Follower(server), **options)
             else:
-                edit_effects(encode_command(words), server=server, **options)
+                edit_effects(encode_command(words), Follower(server), **options)
 
 
 @pytest.mark.parametrize(

@@ -11,6 +11,7 @@ import pytest
 
 from azimuth.cluster.rdb.encoding import crc64, encode_length, encode_string, encode_time
 from azimuth.cluster.rdb.engine_format import EngineFormat
+from azimuth.cluster.rdb.packed import ListpackForm
 from azimuth.cluster.system.valkey.trial import probe_format
 from tests.backups.stock_server import LIBRARY, Valkey, connect
 from tests.support.stock_engine import redis8_binary, redis_binary, valkey90_binary, valkey_binary
@@ -136,6 +137,13 @@ def rdb_file(version: int, *records: bytes) -> bytes:
         (b"VALKEY%03d" if version >= 80 else b"REDIS%04d") % version + b"\xfe\0" + b"".join(records) + b"\xff"
     )
     return data + crc64(data).to_bytes(8, "little") if version >= 5 else data
+
+
+def small_hash(form: ListpackForm) -> bytes:
+    """Return the encoded listpack of a hash whose only value has 16,378 bytes."""
+    size = b"\0\xff\xff" if form is ListpackForm.PADDED else b"\x7f\xff"
+    body = b"\2\0\x81f\2\xf0" + (16_378).to_bytes(4, "little") + b"x" * 16_378 + size + b"\xff"
+    return strings((4 + len(body)).to_bytes(4, "little") + body)
 
 
 def record(value_type: int, key: bytes, *value: bytes) -> bytes:

@@ -81,6 +81,14 @@ def test_commands_recreate_every_key_of_a_real_server(source, engine, bytes_max)
 
 
 @pytest.mark.process
+@pytest.mark.parametrize("kind", ["valkey90", "redis8"])
+def test_commands_suit_another_engine(source, kind, tmp_path):
+    data, expected = source
+    with server_of(kind, tmp_path) as engine:
+        assert apply(engine, read(data, engine=format_of(kind))) == expected
+
+
+@pytest.mark.process
 def test_events_do_not_depend_on_where_the_file_is_cut(source):
     data, _ = source
     assert read(data, 13) == read(data, 1000) == read(data, len(data))

@@ -5,9 +5,11 @@ import tracemalloc
 import pytest
 
 from azimuth.cluster.rdb import exact_copy, large_values
-from azimuth.cluster.rdb.encoding import RdbError
-from azimuth.cluster.rdb.exact_copy import ExactReader
+from azimuth.cluster.rdb.encoding import RdbError, UnknownType
+from azimuth.cluster.rdb.exact_copy import RESTORE_STAGED, STAGE, ExactReader
 from tests.rdb.samples import (
+    ENGINES,
+    MODULE_ITEMS,
     compressed_run,
     contents,
     fill,
@@ -35,9 +37,14 @@ def convert(data, chunk_bytes=997, wants=lambda key: True, **options):
 
 
 def apply(client, events):
-    pipeline = client.pipeline(transaction=False)
+    pipeline, staged = client.pipeline(transaction=False), b""
     for event in events:
         for command in event.commands:
+            if command[0] == STAGE:
+                staged += command[2]
+                continue
+            if command[0] == RESTORE_STAGED:
+                command, staged = [b"RESTORE", command[1], 0, staged], b""
             pipeline.execute_command(*command)
         if event.is_last and event.expire_ms > 0:
             pipeline.pexpireat(event.key, event.expire_ms)
@@ -61,12 +68,12 @@ def stream_state(client, key, ignored):
 
 
 @pytest.mark.process
-@pytest.mark.parametrize("kind", ["redis7", "valkey"])
+@pytest.mark.parametrize("kind", ["redis7", *ENGINES])
 @pytest.mark.parametrize("groups_fit", [True, False])
 def test_stream_keeps_its_groups_and_the_pending_entries_that_were_removed(
     tmp_path, monkeypatch, kind, groups_fit
 ):
-    ignored = (b"radix-tree",) if groups_fit else (b"radix-tree", b"seen-time", b"active-time")
+    ignored = (b"radix-tree",)
     if not groups_fit:
         monkeypatch.setattr(exact_copy, "PAYLOAD_BYTES_MAX", 1000)
     with server_of(kind, tmp_path) as server:
@@ -82,6 +89,10 @@ def test_stream_keeps_its_groups_and_the_pending_entries_that_were_removed(
                     client.xreadgroup(group, consumer, {key: ">"}, count=count)
             client.xack(key, "all", 7, 121, 250)
             client.xclaim(key, "some", "two", 0, ["8"])
+            if kind == "redis8":
+                client.execute_command("XNACK", key, "all", "FAIL", "IDS", 2, "9-0", "10-0")
+                client.execute_command("XCFGSET", key, "IDMP-DURATION", 5000)
+                client.execute_command("XADD", key, "IDMP", "producer", "once", "*", "n", 0)
             for name, *words in removals:
                 client.execute_command(name, key, *words)
         expected = {key: stream_state(client, key, ignored) for key in REMOVALS}
@@ -90,7 +101,37 @@ def test_stream_keeps_its_groups_and_the_pending_entries_that_were_removed(
         apply(client, events)
         for key in REMOVALS:
             assert stream_state(client, key, ignored) == expected[key], key
-    assert groups_fit or max(len(word) for it in events for words in it.commands for word in words) < 1000
+    assert groups_fit != any(words[0] == STAGE for it in events for words in it.commands)
+
+
+@pytest.mark.process
+@pytest.mark.parametrize("kind", ENGINES)
+@pytest.mark.parametrize("restore_bytes_max", [0, 4 << 20])
+def test_engine_reads_the_commands_for_its_own_file(tmp_path, kind, restore_bytes_max):
+    with server_of(kind, tmp_path) as server:
+        client = server.client
+        fill(client, kind)
+        expected = contents(client)
+        if kind == "redis8":
+            client.execute_command("ARSET", "array", 70_000, "text", 1, 2.5)
+        array, events = (
+            client.dump("array"),
+            list(convert(saved(server), restore_bytes_max=restore_bytes_max)),
+        )
+        client.flushall()
+        apply(client, events)
+        assert client.dump("array") == array
+        client.delete("array")
+        assert contents(client) == expected
+        assert kind != "redis8" or client.xinfo_stream("idempotent")["iids-tracked"] == 1
+
+
+@pytest.mark.parametrize(
+    ("version", "before"), [(81, record(23, b"other", b"new")), (14, b"\xf3\1meta" + MODULE_ITEMS)]
+)
+def test_file_with_an_unknown_type_or_an_omission_is_left_to_dump(version, before):
+    with pytest.raises(UnknownType):
+        list(convert(rdb_file(version, before, record(0, b"key", strings(b"value")))))
 
 
 @pytest.mark.process

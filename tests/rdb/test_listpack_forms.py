@@ -22,18 +22,12 @@ from tests.rdb.samples import (
     record,
     saved,
     server_of,
+    small_hash,
     strings,
 )
 
 PADDED, UNPADDED = ListpackForm.PADDED, ListpackForm.UNPADDED
 DIRECTIONS = [("valkey", "valkey90"), ("valkey90", "valkey"), ("redis7", "redis8")]
-
-
-def small_hash(form):
-    """Return the encoded listpack of a hash whose only value has 16,378 bytes."""
-    size = b"\0\xff\xff" if form is PADDED else b"\x7f\xff"
-    body = b"\2\0\x81f\2\xf0" + (16_378).to_bytes(4, "little") + b"x" * 16_378 + size + b"\xff"
-    return strings((4 + len(body)).to_bytes(4, "little") + body)
 
 
 def converted(data, form, seed=0):

@@ -59,3 +59,14 @@ def test_large_collection_is_split_between_its_elements(monkeypatch):
 def test_checksum_of_the_original_is_compared():
     with pytest.raises(RdbError, match="checksum"):
         rewritten(rdb(STRING).replace(b"\x01v", b"\x01w"), Keys.ALL, lambda: 1000)
+
+
+@pytest.mark.parametrize("chunk_bytes", [1, 1000])
+def test_everything_from_an_unknown_type_on_is_left_to_the_engine(chunk_bytes):
+    rest = LATER + b"\x4d\x01pnew" + STRING
+    data, output = rdb(STRING + rest), bytearray()
+    file = TrialFile(Keys.ALL, output.extend)
+    for at in range(0, len(data), chunk_bytes):
+        file.add(data[at : at + chunk_bytes])
+    file.finish()
+    assert output == HEAD + SELECT + EXPIRED + STRING + rest + END

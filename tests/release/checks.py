@@ -28,6 +28,12 @@ KUBELET_TESTS = (
     f"{KUBELETS}/test_faults.py::test_deleted_primary_causes_no_error",
     f"{KUBELETS}/test_upgrade.py::test_upgrade_from_the_previous_release_causes_no_error",
 )
+# Large keys and restores on the bundled engine, Valkey 9.0 and Redis 8.8.
+ENGINE_TESTS = (
+    "tests/e2e/test_other_engines.py",
+    "tests/e2e/test_large_values_move.py::"
+    "test_large_values_of_each_type_pass_the_comparison_while_they_are_written",
+)
 POWER_CUT = "tests/live/faults/test_real_power_cut.py::test_power_cut_of_ext4_loses_no_acknowledged_write"
 
 
@@ -58,7 +64,8 @@ def release_checks(version: str, commit: str) -> list[Check]:
         tests("sanitizers", 6, (), "-n", "2", "--suite=sanitizers", SANITIZER_TESTS),
         Check("seeds", 12, [AZIMUTH, "sim", "sweep", "--keep-going", "--seeds", seeds]),
         tests("long-tests", 20, (), *IN_PARALLEL, "--suite=long"),
-        tests("real-nodes", 40, WITH_VALKEY, *IN_PARALLEL, "--suite=real-nodes"),
+        tests("engines", 3, (), "-n", "2", "-m", "e2e", *ENGINE_TESTS),
+        tests("real-nodes", 37, WITH_VALKEY, *IN_PARALLEL, "--suite=real-nodes"),
         Check("mutants", 15, [sys.executable, *mutants, resume("mutants")]),
         tests("kubelets", 10, WITH_DEFAULT_TIMEOUTS, *KUBELET_TESTS),
     ]

@@ -7,6 +7,7 @@ replay, however late it runs. The data go from the store to the engine without b
 import errno
 import hmac
 import os
+import re
 import secrets
 import select
 import socket
@@ -21,15 +22,23 @@ import hiredis
 import redis
 
 from azimuth.cluster.archive.layout import BaseHeader
+from azimuth.cluster.backups.commands.restore.shard_link import ask_raw
 from azimuth.cluster.control.slowness import slowness
 from azimuth.cluster.errors import EngineError
+from azimuth.cluster.front.protocol.resp import encode_command
+from azimuth.cluster.rdb.engine_format import PROBE_KEY, probe_commands, probed_format
+from azimuth.cluster.rdb.file_conversion import FileConverter
+from azimuth.cluster.rdb.packed import ListpackForm
+from azimuth.cluster.rdb.payload import payload_in_form
 from azimuth.cluster.runtime.valkey.pipe_load import empty_rdb_like
-from azimuth.cluster.system.valkey.binary import last_words
+from azimuth.cluster.shard.stream import commands_in
+from azimuth.cluster.system.valkey.binary import last_words, version_in_info
 
 CONNECT_S: Final = 30.0
 POLL_S: Final = 0.01
 REPLICATION_TIMEOUT_S: Final = 86_400  # the store may be slow
 _RECEIVE_BYTES: Final = 1 << 16
+_RESTORE: Final = re.compile(rb"\$7\r\n(?i:restore)\r\n")  # a quick filter; values can match too
 
 
 class ReplaySource(Protocol):
@@ -49,6 +58,9 @@ def replay_into(client: Any, reader: ReplaySource, end: int, on_bytes: Callable[
     """
     directory = Path(client.config_get("dir")["dir"])
     log, base, pieces = directory / "engine.log", reader.base, iter(reader.base_file())
+    form = _probe_form(client)
+    if base.size and base.engine_version != version_in_info(client.info("server")):
+        pieces = FileConverter(form).convert(pieces)
     first = next(pieces, b"")
     with _connected_replica(client) as connection:
         try:
@@ -61,12 +73,30 @@ def replay_into(client: Any, reader: ReplaySource, end: int, on_bytes: Callable[
                 pipe = directory / client.config_get("dbfilename")["dbfilename"]
                 _load_through(pipe, client, _reported(chain([first], pieces), on_bytes))
             for piece in _reported(reader.effects(), on_bytes):
-                connection.sendall(piece)
+                connection.sendall(effects := _effects_in_form(piece, form))
+                end += len(effects) - len(piece)
             _wait_for_offset(client, connection, end)
         except ConnectionError, redis.exceptions.RedisError:
             raise EngineError(f"the engine does not accept the archived data: {last_words(log)}") from None
     if client.info("stats").get("unexpected_error_replies"):
         raise EngineError(f"the engine could not apply an archived command: {_first_refusal(log)}")
+
+
+def _probe_form(client: Any) -> ListpackForm:
+    with client.client() as single:
+        *replies, _ = ask_raw(single, [*map(tuple, probe_commands()), (b"DEL", PROBE_KEY)])
+    return probed_format(replies).form
+
+
+def _effects_in_form(effects: bytes, form: ListpackForm) -> bytes:
+    """Return the whole commands `effects`, with the listpacks in the payloads of RESTORE in `form`."""
+    if not _RESTORE.search(effects):
+        return effects
+    commands, has_converted = list(commands_in(effects, 0)), False
+    for words in commands:
+        if words[0].upper() == b"RESTORE" and (payload := payload_in_form(words[3], form)) is not words[3]:
+            words[3], has_converted = payload, True
+    return b"".join(map(encode_command, commands)) if has_converted else effects
 
 
 def _connected_replica(client: Any) -> socket.socket:

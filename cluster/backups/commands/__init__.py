@@ -15,6 +15,7 @@
     scratch_engine.py  a short-lived engine that loads one data file for inspection
     verify.py          verifies a snapshot without a cluster
     needed_modules.py  finds the engine modules that a snapshot needs
+    export_format.py   converts an exported file for the server that will load it
     rdb_records.py     splits an RDB file into records; functions.py rewrites its libraries
     restore/           loads snapshots and RDB files into a cluster
     imports/           checks and converts the RDB files of other servers before that

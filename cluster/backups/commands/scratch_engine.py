@@ -11,8 +11,8 @@ import tempfile
 import threading
 import time
 from collections import Counter
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from itertools import chain
 from pathlib import Path
@@ -32,10 +32,14 @@ from azimuth.cluster.errors import EngineError, SnapshotInvalid
 from azimuth.cluster.front.protocol.lua import as_written
 from azimuth.cluster.lua_files import load_lua
 from azimuth.cluster.operations.waiting import NO_TIMEOUT, Waiter
+from azimuth.cluster.rdb.encoding import RdbError
+from azimuth.cluster.rdb.file_conversion import FileConverter, needs_conversion
+from azimuth.cluster.rdb.packed import ListpackForm
 from azimuth.cluster.runtime.valkey.module_digest import combined, digest_commands
 from azimuth.cluster.shard.routing.slots import key_slots
 from azimuth.cluster.system.valkey.binary import GUARD, SOCKET_PATH_BYTES_MAX, guarded, last_words
 from azimuth.cluster.system.valkey.modules import ModuleFile, module_options
+from azimuth.cluster.system.valkey.trial import probe_format
 from azimuth.cluster.value_types.comparison import without_compression
 from azimuth.cluster.value_types.table import value_type
 
@@ -264,19 +268,55 @@ def _checked(replies: list[Any]) -> list[Any]:
 
 @contextmanager
 def loaded(
-    binary: Path, rdb: DataFile, label: str, report: Report = no_report, *, modules: Sequence[ModuleFile] = ()
+    binary: Path,
+    rdb: DataFile,
+    label: str,
+    report: Report = no_report,
+    *,
+    modules: Sequence[ModuleFile] = (),
+    converts: bool = True,
 ) -> Iterator[Scratch]:
     """Start an engine that loads `rdb`, yield a client for it, and stop it when the block ends.
 
-    `label` names the file in messages. Raises SnapshotInvalid if the engine cannot load the file.
+    `label` names the file in messages. Raises SnapshotInvalid if the engine cannot load the file. With
+    `converts`, a file that it refuses is tried again with its listpacks in the form that the engine reads.
     """
+    with ExitStack() as engine:
+        start = partial(_loaded, binary, rdb, label, report, modules)
+        try:
+            scratch = engine.enter_context(start(None))
+        except SnapshotInvalid:
+            if not converts or not _needs_conversion(rdb, form := probe_format(binary).form):
+                raise
+            scratch = engine.enter_context(start(FileConverter(form).convert(rdb.pieces())))
+        yield scratch
+
+
+def _needs_conversion(rdb: DataFile, form: ListpackForm) -> bool:
+    with suppress(RdbError, OSError):  # the engine's reason is reported
+        return needs_conversion(rdb.pieces(), form)
+    return False
+
+
+@contextmanager
+def _loaded(
+    binary: Path,
+    rdb: DataFile,
+    label: str,
+    report: Report,
+    modules: Sequence[ModuleFile],
+    pieces: Iterable[bytes] | None,
+) -> Iterator[Scratch]:
+    """Do the work of `loaded`. The engine gets `pieces` in place of the file, if they are given."""
+    if pieces is None and rdb.keys is not None:
+        pieces = rdb.pieces()
     with tempfile.TemporaryDirectory(prefix="azimuth-load-") as name:
         directory = Path(name)
         socket_path = directory / "engine.sock"
         if len(os.fsencode(socket_path)) > SOCKET_PATH_BYTES_MAX:
             raise EngineError(f"the temporary directory {directory.parent} has too long a name: set TMPDIR")
         file = directory / "data.rdb"
-        if rdb.keys is None:
+        if pieces is None:
             file.symlink_to(rdb.path.absolute())
         else:
             os.mkfifo(file, 0o600)
@@ -289,8 +329,8 @@ def loaded(
                 stderr=output,
             )
         try:
-            if rdb.keys is not None:
-                threading.Thread(target=_stream_to_engine, args=(rdb, file, process), daemon=True).start()
+            if pieces is not None:
+                threading.Thread(target=_stream_to_engine, args=(pieces, file, process), daemon=True).start()
             scratch = Scratch(socket_path)
             _wait_loaded(process, scratch, log, label, report)
             yield scratch
@@ -304,8 +344,8 @@ def loaded(
             process.wait()
 
 
-def _stream_to_engine(rdb: DataFile, pipe: Path, process: subprocess.Popen[bytes]) -> None:
-    """Decrypt `rdb` and stream it to a starting engine through a named pipe. This avoids writing an
+def _stream_to_engine(pieces: Iterable[bytes], pipe: Path, process: subprocess.Popen[bytes]) -> None:
+    """Stream a file's `pieces` to a starting engine through a named pipe. This avoids writing an
     unencrypted copy to disk. If the stream ends early, the engine reports the error."""
     waiter = Waiter(NO_TIMEOUT, poll_s=POLL_S, clock=time)
     while process.poll() is None:
@@ -318,8 +358,9 @@ def _stream_to_engine(rdb: DataFile, pipe: Path, process: subprocess.Popen[bytes
         return
     pipe.unlink()  # an engine that reopens the file to diagnose a failure must not block
     os.set_blocking(descriptor, True)
-    with os.fdopen(descriptor, "wb", buffering=0) as target, suppress(OSError):
-        rdb.copy_to(partial(write_all, target.fileno()))
+    with os.fdopen(descriptor, "wb", buffering=0) as target, suppress(OSError, RdbError):
+        for piece in pieces:
+            write_all(target.fileno(), piece)
 
 
 def _wait_loaded(
@@ -373,6 +414,7 @@ def _command_line(
         ("replicaof", *NO_PRIMARY),
         ("replica-read-only", "no"),
         ("enable-debug-command", "yes"),
+        ("sanitize-dump-payload", "yes"),  # or some engines would crash at a read instead
         ("maxmemory", "0"),
         ("proto-max-bulk-len", str(_BULK_BYTES_MAX)),
         ("client-query-buffer-limit", str(_BULK_BYTES_MAX)),

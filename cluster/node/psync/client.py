@@ -37,7 +37,8 @@ from azimuth.cluster.node.psync.permissions import Visibility, visibility_of
 from azimuth.cluster.node.psync.probes import Probes
 from azimuth.cluster.node.psync.replication_id import OTHER_HISTORY, is_same_shard
 from azimuth.cluster.node.psync.stream_edits import edit_effects
-from azimuth.cluster.node.psync.unsupported import Server, UnsupportedWrite
+from azimuth.cluster.node.psync.unsupported import Follower, UnsupportedWrite
+from azimuth.cluster.rdb.engine_format import DEFAULT_FORMAT
 from azimuth.cluster.shard.log_reader import LogPositionGone, LogReader
 from azimuth.cluster.shard.replica_host import Serving
 from azimuth.cluster.shard.routing.slots import parse_slot_range
@@ -107,7 +108,7 @@ class Services(NamedTuple):
     replication_id: Callable[[], bytes]
     branch_ends: Callable[[], dict[str, int]]
     databases: int
-    barriers: dict[tuple[bytes, Server | None], Barrier]  # by replication id and class of followers
+    barriers: dict[tuple[bytes, Follower], Barrier]  # by replication id and class of followers
 
 
 def check_visibility(services: Services, user: str, spec: CommandSpec) -> Visibility:
@@ -136,6 +137,9 @@ class PsyncClient:
         self._now_us = services.context.host.now_us
         self._session = session
         self._options = options
+        replica = services.context.replica
+        engine = DEFAULT_FORMAT if replica.engine is None else replica.engine.format
+        self._follower = options.follower(replica.engine_version, engine)
         self._request = request
         self._replication_id = b""  # set when this node has caught up
         self._needed_index: Index | None = None  # the primary's commit index after the request
@@ -273,7 +277,7 @@ class PsyncClient:
                 raise SnapshotInvalid("this node takes no snapshots")
             log = None if self._options.is_rdb_only else context.committed_log
             self._download = SnapshotDownload(
-                context.snapshots, log, for_redis_7_0=self._options.may_be_redis_7_0
+                context.snapshots, log, self._follower, for_redis_7_0=self._options.may_be_redis_7_0
             )
 
     def _check_history(self) -> None:
@@ -293,7 +297,7 @@ class PsyncClient:
         if request.replication_id.decode(errors="replace") in services.branch_ends():
             with suppress(LogPositionGone):
                 self._reader = self._context.committed_log.read_from(request.offset)
-        barrier = services.barriers.get((self._replication_id, self._options.older_server))
+        barrier = services.barriers.get((self._replication_id, self._follower))
         if self._reader is not None and barrier is not None and request.offset <= barrier.offset:
             if not barrier.error.may_copy_again:  # the server would delete its data, and fail to load ours
                 raise NoMasterLink(str(barrier.error))
@@ -386,10 +390,7 @@ class PsyncClient:
                 )
                 return False
             rewrite = partial(
-                edit_effects,
-                masks_messages=not visibility.all_channels,
-                relabels_payloads=not self._options.knows_engine_format,
-                server=self._options.older_server,
+                edit_effects, follower=self._follower, masks_messages=not visibility.all_channels
             )
             offset = reader.offset
             try:
@@ -401,7 +402,7 @@ class PsyncClient:
         return bool(self._buffer) or not reader.has_caught_up
 
     def _remember(self, barrier: Barrier) -> None:
-        barriers, key = self._services.barriers, (self._replication_id, self._options.older_server)
+        barriers, key = self._services.barriers, (self._replication_id, self._follower)
         if key not in barriers or barriers[key].offset <= barrier.offset:
             barriers[key] = barrier
 

@@ -1,17 +1,29 @@
-"""Relabels snapshots and DUMP payloads for followers that are older than the engine, or are Redis.
+"""Adapts snapshots and DUMP payloads for followers whose server differs from the engine.
 
 A server refuses data with an RDB version that it does not know, even if it could read all of it. For a
-payload in the stream it only logs the error, and the key is then missing. So such followers get the oldest
-version that fits the data. Nothing is converted, and no length changes.
+payload in the stream it only logs the error, and the key is then missing. So followers get the oldest version
+that fits the data, which changes no length. A snapshot also gets the follower's form of listpacks.
 """
 
 from typing import Final
 
-from azimuth.cluster.rdb.encoding import COMMON_VERSION, RdbError, crc64
+from azimuth.cluster.errors import SnapshotInvalid
+from azimuth.cluster.node.psync.unsupported import Follower, Server
+from azimuth.cluster.rdb.encoding import COMMON_VERSION, REDIS_VERSION_MAX, VALKEY_VERSION, RdbError, crc64
+from azimuth.cluster.rdb.engine_format import DEFAULT_FORMAT
+from azimuth.cluster.rdb.file_conversion import FileConverter, two_forms_refusal
+from azimuth.cluster.rdb.packed import ListpackForm
 from azimuth.cluster.rdb.parser import Aux, Event, LargeRecord, Library, Parser, Records, split_record
+from azimuth.cluster.rdb.payload import payload_version
 from azimuth.cluster.rdb.values import Type
 
 REDIS_7_0_VERSION: Final = 10
+REDIS_7_4_VERSION, _REDIS_7_4_TYPES = 12, (24, 25)
+# The newest version that some server of each class loads. Redis does not send its release.
+_VERSIONS_MAX: Final[dict[Server | None, int]] = {
+    Server.REDIS_7: REDIS_7_4_VERSION,
+    Server.REDIS_8: REDIS_VERSION_MAX,
+}
 REDIS_7_0_HEADER: Final = b"REDIS0010"
 CHECKSUM_BYTES: Final = 8  # all zero: the file has no checksum
 _PAYLOAD_TRAILER_BYTES: Final = 2 + CHECKSUM_BYTES  # the version and the checksum
@@ -28,6 +40,11 @@ def relabel_payload(words: list[bytes]) -> None:
     if words[0].lower() == b"restore" and words[3][0] < Type.HASH_EXPIRING:
         version = REDIS_7_0_VERSION if words[3][0] < Type.SET_LISTPACK else COMMON_VERSION
         words[3] = _with_version(words[3], version)
+    elif words[0].lower() == b"restore" and words[3][0] == Type.HASH_EXPIRING:
+        words[3] = _with_version(words[3], VALKEY_VERSION)
+    elif words[0].lower() == b"restore" and words[3][0] in _REDIS_7_4_TYPES:
+        is_redis = payload_version(words[3]) < VALKEY_VERSION
+        words[3] = _with_version(words[3], REDIS_7_4_VERSION) if is_redis else words[3]
     elif words[0].lower() == b"function" and words[1].lower() == b"restore":
         words[2] = _with_version(words[2], REDIS_7_0_VERSION)
 
@@ -38,6 +55,51 @@ def _with_version(payload: bytes, version: int) -> bytes:
         return payload
     body += version.to_bytes(2, "little")
     return body + crc64(body).to_bytes(CHECKSUM_BYTES, "little")
+
+
+class FileCheck:
+    """A pass over an RDB file that finds out whether a follower can load it, and what conversion it needs.
+
+    Once `is_done`, `form` is the one to convert the file to, or ANY, and `added_bytes` its change in size.
+    """
+
+    def __init__(self, follower: Follower, writer: str, *, for_redis_7_0: bool) -> None:
+        """`writer` is the version of the engine that has written the file."""
+        self.form, self.added_bytes = ListpackForm.ANY, 0
+        self.redis_7_0 = Redis70Check() if for_redis_7_0 else None
+        self._follower, self._reads = follower, follower.format or DEFAULT_FORMAT
+        if writer == follower.same_form_as:
+            self._reads = self._reads._replace(form=ListpackForm.ANY)
+        self._converter: FileConverter | None = FileConverter(self._reads.form) if follower.format else None
+
+    @property
+    def is_done(self) -> bool:
+        return self._converter is None and (self.redis_7_0 is None or self.redis_7_0.result is not None)
+
+    def feed(self, chunk: bytes, *, is_last: bool) -> None:
+        """Check the next bytes of the file. Raises SnapshotInvalid if the follower cannot load it."""
+        if self.redis_7_0 is not None and self.redis_7_0.result is None:
+            self.redis_7_0.feed(chunk)
+        if (converter := self._converter) is None:
+            return
+        try:
+            converter.feed(chunk)
+        except RdbError as error:
+            raise SnapshotInvalid(f"the snapshot cannot be read: {error}") from None
+        name, version = self._follower.name, converter.parser.version
+        may_be_newer = version <= _VERSIONS_MAX.get(self._follower.server, 0)
+        if not (self._reads.reads(version) or may_be_newer):
+            advice = "use the cluster's own engine version as the follower"
+            raise SnapshotInvalid(
+                f"the follower is {name}, which cannot load RDB version {version}: {advice}"
+            )
+        if converter.has_converted and self._reads.form is ListpackForm.UNKNOWN:
+            why = two_forms_refusal(converter.first_key)
+            raise SnapshotInvalid(f"{why}; {name} does not send its version, so use Valkey as the follower")
+        if is_last and converter.has_converted:
+            self.form, self.added_bytes = self._reads.form, converter.added_bytes
+        if is_last or (version and self._reads.form is ListpackForm.ANY):
+            self._converter = None
 
 
 class Redis70Check:

@@ -1,9 +1,15 @@
 """Takes the snapshot for a full sync, and reads its file in chunks."""
 
+from dataclasses import replace
+from functools import partial
+
 import google_crc32c
 
 from azimuth.cluster.errors import SnapshotInvalid
-from azimuth.cluster.node.psync.compatibility import CHECKSUM_BYTES, REDIS_7_0_HEADER, Redis70Check
+from azimuth.cluster.node.psync.compatibility import CHECKSUM_BYTES, REDIS_7_0_HEADER, FileCheck
+from azimuth.cluster.node.psync.unsupported import Follower
+from azimuth.cluster.rdb.file_conversion import FileConverter
+from azimuth.cluster.rdb.packed import ListpackForm
 from azimuth.cluster.shard.log_reader import CommittedLog, LogReader
 from azimuth.cluster.shard.snapshot.manager import ShardSnapshots
 from azimuth.cluster.shard.snapshot.manifest import Snapshot
@@ -16,14 +22,18 @@ class SnapshotDownload:
     Closing the download does not close `reader`.
     """
 
-    def __init__(self, snapshots: ShardSnapshots, log: CommittedLog | None, *, for_redis_7_0: bool) -> None:
+    def __init__(
+        self, snapshots: ShardSnapshots, log: CommittedLog | None, follower: Follower, *, for_redis_7_0: bool
+    ) -> None:
         """Request the snapshot. `log` is None if no reader is needed. With `for_redis_7_0`, the file gets the
         RDB version of Redis 7.0 if its contents allow that."""
         self.reader: LogReader | None = None
         self._snapshots = snapshots
         self._log = log
         self._file: ChunkReader | None = None
-        self._version_check = Redis70Check() if for_redis_7_0 else None
+        self._make_check = partial(FileCheck, follower, for_redis_7_0=for_redis_7_0)
+        self._check: FileCheck | None = None
+        self._converter: FileConverter | None = None
         self._is_relabeled = self._is_closed = False
         self._failure = ""
         snapshots.take(self._on_taken, needs_digest=False)
@@ -35,6 +45,7 @@ class SnapshotDownload:
             self._snapshots.release(snapshot)
         else:
             self._file = ChunkReader(self._snapshots, snapshot)
+            self._check = self._make_check(snapshot.engine_version)
             self.reader = None if self._log is None else self._log.read_after(snapshot.point)
 
     def check(self) -> None:
@@ -43,19 +54,21 @@ class SnapshotDownload:
             raise SnapshotInvalid(failure)
 
     def prepare(self) -> Snapshot | None:
-        """Do the next piece of work that precedes the download. Returns the snapshot once it is ready, and
-        None until then."""
-        file, version_check = self._file, self._version_check
-        if file is None:
+        """Do the next piece of work that precedes the download. Returns the snapshot once it is ready, with
+        the size of the download, and None until then. Raises SnapshotInvalid if the follower cannot
+        load it."""
+        file, check = self._file, self._check
+        if file is None or check is None:
             return None
-        if version_check is not None:
-            version_check.feed(file.next_chunk())
-            if version_check.result is None and not file.is_complete:
+        if not check.is_done:
+            check.feed(file.next_chunk(), is_last=file.is_complete)
+            if not check.is_done and not file.is_complete:
                 return None
             file.is_closed = True
             self._file = ChunkReader(self._snapshots, file.snapshot)
-            self._version_check, self._is_relabeled = None, bool(version_check.result)
-        return file.snapshot
+            self._is_relabeled = bool(check.redis_7_0 and check.redis_7_0.result)
+            self._converter = None if check.form is ListpackForm.ANY else FileConverter(check.form)
+        return replace(file.snapshot, size=file.snapshot.size + check.added_bytes)
 
     @property
     def is_complete(self) -> bool:
@@ -72,6 +85,8 @@ class SnapshotDownload:
                 chunk = REDIS_7_0_HEADER + chunk[len(REDIS_7_0_HEADER) :]
             before_checksum = max(0, file.snapshot.size - CHECKSUM_BYTES - start)
             chunk = chunk[:before_checksum].ljust(len(chunk), b"\0")  # it covered the old header
+        if self._converter is not None and chunk:
+            chunk = self._converter.feed(chunk) + (self._converter.finish() if file.is_complete else b"")
         return chunk
 
     def close(self) -> None:

@@ -6,13 +6,15 @@ from typing import Final
 
 from azimuth.cluster.errors import ConfigError, Err
 from azimuth.cluster.front.protocol.resp import strict_integer
-from azimuth.cluster.node.psync.unsupported import Server
+from azimuth.cluster.node.psync.unsupported import Follower, Server
+from azimuth.cluster.rdb.encoding import COMMON_VERSION
+from azimuth.cluster.rdb.engine_format import EngineFormat, format_of_release
+from azimuth.cluster.rdb.packed import ListpackForm
 from azimuth.cluster.shard.routing.slots import SlotRange, parse_slot_range
 
 _HOST: Final = re.compile(rb"[\w.:%-]{1,255}")  # it is shown in INFO, so it must not contain a separator
 _SLOTS_BYTES_MAX: Final = 128 << 10
 _RELEASE: Final = re.compile(rb"(\d+)\.(\d+)")
-_VALKEY_9_OR_NEWER: Final = re.compile(rb"(9|[1-9]\d+)\.")
 
 
 @dataclass(slots=True)
@@ -30,11 +32,6 @@ class Options:
     slots: tuple[SlotRange, ...] = ()
 
     @property
-    def knows_engine_format(self) -> bool:
-        """Whether the follower certainly reads the RDB version of Valkey 9."""
-        return _VALKEY_9_OR_NEWER.match(self.version) is not None
-
-    @property
     def may_be_redis_7_0(self) -> bool:
         """Whether the options are those of a server, not a tool, and do not show that it is newer."""
         return self.port is not None and self.has_psync2 and not (self.version or self.is_redis_8)
@@ -49,6 +46,18 @@ class Options:
         if self.is_redis_8:
             return Server.REDIS_8
         return Server.REDIS_7 if self.may_be_redis_7_0 else None
+
+    def follower(self, engine_version: str, engine: EngineFormat) -> Follower:
+        """Describe the follower, compared with an engine of this version and format."""
+        server, name = self.older_server, f"Valkey {self.version.decode(errors='replace')}"
+        if self.port is None or not (server or self.version):
+            return Follower(server=server)
+        if self.version:
+            reads = engine if name == engine_version else format_of_release(name)
+        else:  # Redis does not send its version, and Redis 8 has both forms
+            name, reads = "", EngineFormat(12, ListpackForm.UNKNOWN) if self.is_redis_8 else None
+        reads = reads or EngineFormat(COMMON_VERSION, ListpackForm.PADDED)
+        return Follower(server, name, reads, engine_version if reads.form is engine.form else None)
 
     def set(self, name: bytes, value: bytes) -> None:
         """Set the option `name`, given in lower case. Raises Err if it is unknown or `value` is invalid."""

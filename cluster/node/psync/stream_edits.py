@@ -9,7 +9,7 @@ from typing import Final
 import hiredis
 
 from azimuth.cluster.node.psync.compatibility import relabel_payload
-from azimuth.cluster.node.psync.unsupported import CANDIDATE, Server, check_write
+from azimuth.cluster.node.psync.unsupported import CANDIDATE, Follower, check_payload, check_write
 
 # Quick filters; values can match too.
 _PUBLISH: Final = re.compile(rb"\$[78]\r\n(?i:s?publish)\r\n")
@@ -17,19 +17,17 @@ _RESTORE: Final = re.compile(rb"\$7\r\n(?i:restore)\r\n")
 _PIECE_BYTES: Final = 16 << 10  # hiredis moves the rest of its buffer after every command
 
 
-def edit_effects(
-    effects: bytes, *, masks_messages: bool, relabels_payloads: bool, server: Server | None = None
-) -> bytes:
-    """Return `effects`, which must be whole commands, as a follower receives them.
+def edit_effects(effects: bytes, follower: Follower, *, masks_messages: bool) -> bytes:
+    """Return `effects`, which must be whole commands, as `follower` receives them.
 
-    `masks_messages` overwrites the channel and message of PUBLISH and SPUBLISH with dashes.
-    `relabels_payloads` is for followers that may not know the engine's RDB version (compatibility.py).
-    Raises UnsupportedWrite if a follower of the class `server` may be unable to apply a command.
+    `masks_messages` overwrites the channel and message of PUBLISH and SPUBLISH with dashes. Payloads get the
+    oldest version that fits (compatibility.py). Raises UnsupportedWrite if the follower may be unable to
+    apply a command.
     """
+    server = follower.server
     if not (
         (masks_messages and _PUBLISH.search(effects))
-        or (relabels_payloads and _RESTORE.search(effects))
-        or (server is not None and CANDIDATE.search(effects))
+        or (_RESTORE if server is None else CANDIDATE).search(effects)
     ):
         return effects
     reader, edited = hiredis.Reader(), []
@@ -40,8 +38,9 @@ def edit_effects(
                 check_write(server, words)
             if masks_messages and words[0].lower() in (b"publish", b"spublish"):
                 words[1:] = [b"-" * len(word) for word in words[1:]]
-            elif relabels_payloads:
-                relabel_payload(words)
+            relabel_payload(words)
+            if words[0].lower() == b"restore":
+                check_payload(follower, words[3])
             edited.append(hiredis.pack_command(tuple(words)))
     result = b"".join(edited)
     assert len(result) == len(effects), "the engine encodes effects in the strict form"

@@ -26,6 +26,7 @@ import hiredis
 from azimuth.cluster.engine.forks import ENDED_BY_COMMAND
 from azimuth.cluster.engine.info import parse_info
 from azimuth.cluster.errors import EngineError
+from azimuth.cluster.rdb.encoding import VALKEY_VERSION
 from azimuth.cluster.runtime.memory.limits import (
     has_memory_for,
     memory_pools,
@@ -113,7 +114,7 @@ class _Dump:
     ) -> None:
         self.engine = engine
         self.repeats = 0  # dumps in a row that a command has ended; set if this is one of them
-        self.needs_new_version = False  # a hash field may have got an expiry time just before the fork
+        self.needs_new_version = False  # the engine may have a value that version 11 cannot hold
         self._earlier_repeats: int = 0 if previous is None else previous.repeats
         self._uses_new_version: bool = previous is not None and previous.needs_new_version
         self._info: Mapping[str, str] = {}  # just before the fork
@@ -162,7 +163,8 @@ class _Dump:
                 if statistics != self._info.get(name)
             }
             if not self._uses_new_version:
-                self.needs_new_version = not called.isdisjoint(_FIELD_EXPIRY_COMMANDS)
+                may_have_new_type = self.engine.format.version > VALKEY_VERSION  # no statistic counts those
+                self.needs_new_version = may_have_new_type or not called.isdisjoint(_FIELD_EXPIRY_COMMANDS)
             if self.needs_new_version or "flushall" in called:
                 self.repeats = self._earlier_repeats + 1
                 if self.repeats <= REPEATS_MAX:

@@ -58,7 +58,8 @@ _STARTED: Final = b"[offset 0] Checking RDB file"
 _PASSED: Final = re.compile(rb"^\[offset (\d+)\] \\o/ RDB looks OK", re.MULTILINE)
 _FAILED: Final = re.compile(rb"^--- RDB ERROR DETECTED ---\n\[offset (\d+)\] ([ -~]{0,120})", re.MULTILINE)
 _REFUSED: Final = re.compile(
-    rb"(?:Internal error in RDB .*? -> |(?=Failed loading library|The RDB file contains))([ -~]{0,120})"
+    rb"(?:Internal error in RDB .*? -> |(?=Failed loading library|The RDB file contains|"
+    rb"(?:Unknown|Can't handle \w+) type or opcode))([ -~]{0,120})"
 )
 _NEWER_FORMAT: Final = re.compile(
     rb"Can't handle RDB format version|Wrong signature|(?:Future|Foreign) RDB version"

@@ -9,9 +9,8 @@ import pytest
 from azimuth.cluster.backups.commands.catalog import no_report
 from azimuth.cluster.backups.commands.restore import run, shard_link
 from azimuth.cluster.rdb.payload import last_field_expiry
-from azimuth.cluster.system.valkey.binary import find_engine
 from tests.backups.fake_cluster import fake_launcher, use_as_cluster
-from tests.support.stock_engine import redis8_binary
+from tests.rdb.samples import ENGINES
 
 pytestmark = pytest.mark.process
 
@@ -47,12 +46,12 @@ def after_each_command(monkeypatch, action):
     monkeypatch.setattr(shard_link, "ask_raw", ask)
 
 
-@pytest.fixture(params=["valkey", "redis8"])
+@pytest.fixture(params=ENGINES)
 def binary(request, monkeypatch):
     """Return the engine of the source, the temporary engine and the cluster."""
-    path = find_engine(None) if request.param == "valkey" else redis8_binary()
+    path = ENGINES[request.param]()
     if path is None:
-        pytest.skip("needs Redis 8: run `make redis8`")
+        pytest.skip(f"needs {request.param}: run `make tools`")
     monkeypatch.setattr(run, "find_engine", lambda configured: path)
     return path
 

@@ -210,6 +210,21 @@ def test_field_that_gets_an_expiry_time_just_before_the_fork_repeats_it_in_the_n
     run(test())
 
 
+def test_fork_of_an_engine_with_newer_types_is_repeated_in_its_own_version(tmp_path, monkeypatch):
+    async def test():
+        async with engines("valkey", tmp_path) as make:
+            engine, _, client = await new_primary(make)
+            engine.format = engine.format._replace(version=81)
+            # Like an unknown type, this field is older than the fork, and no statistic shows it.
+            await client.call("HSETEX", "hash", "EX", 1000, "FIELDS", 1, "field", "v")
+            monkeypatch.setattr(rdb_version, "needs_new_version", lambda keyspace: False)
+            first = Fork(engine)
+            assert await first.error() == ENDED_BY_COMMAND
+            assert (await Fork(engine, first.forks).checked()).startswith(b"VALKEY080")
+
+    run(test())
+
+
 @pytest.mark.parametrize("kind", KINDS[1:])
 def test_flushall_repeats_a_fork_unless_it_has_ended_too_many_in_a_row(tmp_path, kind, monkeypatch):
     monkeypatch.setattr(forks_module, "REPEATS_MAX", 1)

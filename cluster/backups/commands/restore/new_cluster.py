@@ -17,6 +17,7 @@ its log (bulk_load.py).
 5. Expired keys are included, because the digests would differ otherwise. The primaries delete them.
 6. The shards of a backup were saved one after another, so their function libraries may differ. All shards get
    those of the first file, and a file with other libraries is assembled anew.
+7. Files of another engine version get the form of listpacks that this engine reads (rdb/file_conversion.py).
 
 `azimuth snapshot verify` runs the same code as a rehearsal (verify.py).
 """
@@ -51,7 +52,9 @@ from azimuth.cluster.errors import ConfigError, SnapshotInvalid
 from azimuth.cluster.migration.completeness import restored_record
 from azimuth.cluster.node.data_directory.files import SNAPSHOTS_NAME
 from azimuth.cluster.rdb.encoding import RdbError
+from azimuth.cluster.rdb.file_conversion import FileConverter
 from azimuth.cluster.rdb.module_data import read_module_data
+from azimuth.cluster.rdb.packed import ListpackForm
 from azimuth.cluster.runtime.process_setup import leave_no_core
 from azimuth.cluster.runtime.valkey.rdb_transfer import RDB_END
 from azimuth.cluster.runtime.valkey.rdb_version import CHECKSUM_BYTES, COMMON_HEAD, NEW_HEADS
@@ -63,6 +66,7 @@ from azimuth.cluster.system.directory import RealDirectory, make_directories
 from azimuth.cluster.system.security.node_keys import open_keys
 from azimuth.cluster.system.valkey.binary import check_engine, find_engine
 from azimuth.cluster.system.valkey.modules import InstalledModule, versions_of
+from azimuth.cluster.system.valkey.trial import probe_format
 from azimuth.cluster.types import NodeId, ShardId
 from azimuth.cluster.wal.encrypted_files import EncryptedDirectory
 
@@ -208,6 +212,7 @@ class Seeding:
         self._functions_of: dict[ShardId, dict[str, bytes]] = {}  # the libraries in each of those files
         self._shares: dict[ShardId, dict[int, _Share]] = {shard: {} for shard in places}  # by source number
         self._head = COMMON_HEAD
+        self._form = ListpackForm.ANY  # to which the files are converted
         self._following = ""  # the mark of incomplete data, as in a manifest
         self._module_data: list[bytes] | None = None  # the first source's records, such as index definitions
         self._source_keys: Counter[int] = Counter()  # by database, of the sources that an engine has loaded
@@ -219,6 +224,8 @@ class Seeding:
         """Build and verify the files, and return them by shard. `mark` is the encoded mark of incomplete data
         for their manifests, or "". Raises AzimuthError on failure."""
         self._following = mark
+        if any(it.manifest and it.manifest.engine_version != self._engine_version for it in sources):
+            self._form = probe_format(self._destination.binary).form
         try:
             self._make(sources, report)
         except OSError as error:
@@ -293,14 +300,20 @@ class Seeding:
         caller must ensure that the source covers exactly the shard's slots."""
         manifest = source.manifest
         assert manifest is not None
-        known = manifest.digest if self._trusts_digest(source) else ""
+        known, sha256 = manifest.digest if self._trusts_digest(source) else "", hashlib.sha256()
+
+        def pieces(file: DataFile) -> Iterator[bytes]:
+            for piece in file.pieces():
+                sha256.update(piece)
+                yield piece
+
         with source.open(_part(report, 0, 10)) as file:
             original = file if self._destination.is_rehearsal else None
-            made = self._seed(shard, file.pieces(), source.label, report, known, original).manifest
+            made = self._seed(shard, pieces(file), source.label, report, known, original).manifest
         if source.supplies_functions:
             with self._lock:
                 self.functions |= self._functions_of[shard]
-        if made.sha256 != manifest.sha256:
+        if sha256.hexdigest() != manifest.sha256:
             raise RestoreFailed(f"{source.label}: it changed while it was read")
         check_digest(source.label, manifest, made.digest)
 
@@ -454,8 +467,13 @@ class Seeding:
         to have it computed. If `original` is given, that file has the same bytes and is not copied.
         """
         copies, file = (self._places[shard], self._places[shard][0]) if original is None else ((), original)
-        size, sha256, crc = _write(pieces, copies, self._destination.check_space)
-        with self._loaded(file, label, _part(report, 10, 50)) as scratch:
+        if self._form is not ListpackForm.ANY:
+            pieces = FileConverter(self._form).convert(pieces)
+        try:
+            size, sha256, crc = _write(pieces, copies, self._destination.check_space)
+        except RdbError as error:
+            raise SnapshotInvalid(f"{label}: {error}") from None
+        with self._loaded(file, label, _part(report, 10, 50), converts=original is not None) as scratch:
             counts, expired, memory = scratch.key_counts(), scratch.expired_count(), scratch.memory_bytes()
             self._functions_of[shard] = {}
             self._inspect(scratch, label, self._functions_of[shard])
