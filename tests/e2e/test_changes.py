@@ -78,7 +78,7 @@ def test_feed_is_exact_through_a_failover_and_an_added_and_a_removed_shard(make_
     operations = [("failover", "0001"), ("shard", "add"), ("shard", "remove", "0002")]
     with (
         following(cluster, tmp_path / "feed") as read,
-        cluster.client() as client,
+        cluster.client(decode_responses=False) as client,
         ThreadPoolExecutor() as pool,
     ):
         for words in operations:
@@ -103,7 +103,10 @@ def test_feed_is_exact_through_a_failover_and_an_added_and_a_removed_shard(make_
 def test_flush_of_one_shard_is_repeated_without_the_keys_of_the_other(cluster):
     _, token = changes(cluster)
     keys = [b"{a}1", b"{b}1", b"x{}{a}", b"{{b}}", b"\xff\x00}{", b"", *(b"%d" % at for at in range(40))]
-    with cluster.client() as client, cluster.node_client(cluster.primary("0001")) as first:
+    with (
+        cluster.client(decode_responses=False) as client,
+        cluster.node_client(cluster.primary("0001")) as first,
+    ):
         for key in keys:
             client.set(key, 1)
         first.flushall()
@@ -113,7 +116,7 @@ def test_flush_of_one_shard_is_repeated_without_the_keys_of_the_other(cluster):
 
 @pytest.mark.feature("use/changes")
 def test_history_and_summary_without_an_archive(cluster):
-    with cluster.client() as client:
+    with cluster.client(decode_responses=False) as client:
         client.set("cart:42", "before")
         start = time_after_writes()
         client.set("cart:42", "damaged")
@@ -135,9 +138,11 @@ def test_compacted_log_is_read_from_the_archive_or_is_an_error(short_path, archi
     with SmallLogs(short_path / "c", key, archive_days=archive_days) as cluster:
         _, token = changes(cluster)
         start = time_after_writes()
-        with cluster.client() as client:
+        with cluster.client(decode_responses=False) as client:
             client.set("first", 1)
             cluster.write_until_cut(NODES)
+            for node in NODES:  # the earliest time must not move any more
+                cluster.write_until_no_snapshot_is_due(node)
             client.set("first", 2)
             for position in (token, start):
                 if archive_days:
