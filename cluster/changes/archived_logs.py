@@ -60,6 +60,11 @@ class ArchivedLogs:
 
         return self._listed(partial(_earliest_ms, shard))
 
+    def end(self, shard: ShardId) -> int:
+        """Return the offset at which the shard's archive ends."""
+        generations = self._listed(lambda catalog: catalog.shards.get(shard, []))
+        return generations[-1].tail.end if generations and generations[-1].tail else 0
+
     def read(self, shard: ShardId, after: StreamPoint, origin_id: int) -> LogRun | None:
         """Return the effects from `after` to the end of their segment, or None if the archive lacks them."""
         return self._listed(partial(self._read, shard, after, origin_id))

@@ -81,11 +81,13 @@ class Cuts:
         """Return the first time from which all shards can be read, or None if only the present can."""
         earliest = 0
         for shard in self._live.shards():
-            times = [None if self._archive is None else self._archive.earliest_ms(shard)]
+            archive, times = self._archive, list[int | None]()
             with suppress(LogPositionGone):
                 first = yield from answer(partial(self._live.first, shard))
                 _, following_ms = yield from self._search(shard, Cut(first, first.point.offset), 0)
                 times.append(first.time_ms or following_ms)
+                if archive is not None and archive.end(shard) >= first.point.offset:
+                    times.append(archive.earliest_ms(shard))
             if not any(times):
                 return None
             earliest = max(earliest, min(filter(None, times)))

@@ -31,11 +31,12 @@ NOW: Final = Now.NOW
 
 class FeedGone(AzimuthError):
     """The changes after a position can no longer be read. `earliest_ms` is the first time from which a feed
-    can begin, or None if it can only begin now."""
+    can begin, or None if it can only begin now. With `may_be_archived`, the position is at or after the end
+    of the archive, which may get it in a few seconds; the reader can then be polled again."""
 
-    def __init__(self, reason: str, earliest_ms: int | None) -> None:
+    def __init__(self, reason: str, earliest_ms: int | None, *, may_be_archived: bool = False) -> None:
         super().__init__(reason)
-        self.earliest_ms = earliest_ms
+        self.earliest_ms, self.may_be_archived = earliest_ms, may_be_archived
 
 
 class Reader:
@@ -117,8 +118,8 @@ class Reader:
 
     # -- the start and the end --
 
-    def _fail(self, reason: str) -> Steps[None]:
-        raise FeedGone(reason, (yield from self._cuts.earliest_ms()))
+    def _fail(self, reason: str, *, may_be_archived: bool = False) -> Steps[None]:
+        raise FeedGone(reason, (yield from self._cuts.earliest_ms()), may_be_archived=may_be_archived)
 
     def _find_cuts(self, time: Now | int) -> Steps[dict[ShardId, Cut]]:
         """Return the places at `time` of all shards that had not been removed by then."""
@@ -191,7 +192,11 @@ class Reader:
                 if changes := self._advance(merger, shard):
                     return changes
             except LogPositionGone as error:
-                self._searches.append(self._fail(f"shard {shard}: {error}"))
+                archive, offset = self._archive, merger.decoders[shard].position.point.offset
+                is_ahead = (
+                    type(error) is LogPositionGone and archive is not None and archive.end(shard) <= offset
+                )
+                self._searches.append(self._fail(f"shard {shard}: {error}", may_be_archived=is_ahead))
                 self.is_idle = False
                 break
         return []

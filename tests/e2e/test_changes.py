@@ -75,7 +75,12 @@ def assert_replay_equals(found, client):
 @pytest.mark.feature("use/changes")
 def test_feed_is_exact_through_a_failover_and_an_added_and_a_removed_shard(make_cluster, tmp_path):
     cluster, rng, number = make_cluster(shards=2), random.Random(1), 0
-    operations = [("failover", "0001"), ("shard", "add"), ("shard", "remove", "0002")]
+    operations = [
+        ("failover", "0001"),
+        ("shard", "add"),
+        ("slots", "rebalance", "--without", "0002"),
+        ("shard", "remove", "0002"),
+    ]
     with (
         following(cluster, tmp_path / "feed") as read,
         cluster.client(decode_responses=False) as client,

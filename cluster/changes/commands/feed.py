@@ -20,6 +20,8 @@ from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.settings import effective_config
 
 BATCH_INTERVAL_S: Final = 1.0
+ARCHIVE_WAIT_S: Final = 30.0  # for entries that the nodes have compacted while they were being archived
+ARCHIVE_POLL_S: Final = 1.0
 WAIT_S: Final = 0.1  # how soon a retry or a new shard is noticed
 
 
@@ -34,6 +36,7 @@ class Feed:
         start: Now | int | Token,
     ) -> None:
         self._cluster_id, self._filter = launcher.topology.cluster_id, key_filter
+        self._wait_until_s = float("-inf")
         self._logs = NodeLogs(launcher, login)
         try:
             self._table = self._logs.command_table()
@@ -75,7 +78,13 @@ class Feed:
         try:
             return self.reader.poll()
         except FeedGone as gone:
-            earliest_ms = gone.earliest_ms
+            earliest_ms, now_s = gone.earliest_ms, time.monotonic()
+            if gone.may_be_archived:
+                if now_s > self._wait_until_s + ARCHIVE_WAIT_S:  # an earlier wait has succeeded
+                    self._wait_until_s = now_s + ARCHIVE_WAIT_S
+                if now_s < self._wait_until_s:
+                    time.sleep(ARCHIVE_POLL_S)
+                    return []
             start = "now" if earliest_ms is None else time_text(earliest_ms)
             advice = (
                 "" if self._archive else ". `azimuth snapshot schedule --archive-days` keeps changes for days"
