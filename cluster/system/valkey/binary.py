@@ -18,6 +18,8 @@ from azimuth.cluster.system.directory import expanded
 from azimuth.cluster.system.valkey.modules import ModuleFile, module_options
 
 ENGINE_VARIABLE = "AZIMUTH_ENGINE"
+UNTESTED_VARIABLE = "AZIMUTH_UNTESTED_ENGINE"  # the minor version that the operator accepts, such as "9.2"
+TESTED_VERSIONS = {"Valkey": (9, 1), "Redis": (8, 8)}  # the newest; pyproject.toml has the same limit
 VALKEY_VERSION_MIN = (8, 0)
 REDIS_VERSION_MIN = (7, 0)  # the first with key specs in COMMAND, which routing needs
 SOCKET_PATH_BYTES_MAX = 100  # sun_path holds 108 bytes on Linux, 104 on macOS, with the final NUL
@@ -81,7 +83,7 @@ def _bundled_engine() -> Path:
 
 def check_engine(path: Path) -> str:
     """Run `path --version` and return a string such as "Valkey 9.1.2". Raises EngineError if the program is
-    too old or is neither Valkey nor Redis."""
+    too old, too new, or neither Valkey nor Redis."""
     try:
         done = subprocess.run(
             [path, "--version"], capture_output=True, text=True, timeout=10, errors="replace"
@@ -95,17 +97,28 @@ def check_engine(path: Path) -> str:
 
 
 def checked_version(product: str, version: str) -> str:
-    """Return a string such as "Valkey 9.1.2". Raises EngineError if the version is too old."""
+    """Return a string such as "Valkey 9.1.2". Raises EngineError if the version is too old, or if it is
+    newer than the tested one and the operator has not accepted it."""
     least = VALKEY_VERSION_MIN if product == "Valkey" else REDIS_VERSION_MIN
-    if tuple(int(part) for part in version.split(".")[:2]) < least:
-        wanted = ".".join(str(part) for part in least)
-        raise EngineError(f"the engine is {product} {version}, at least {product} {wanted} is needed")
+    found, tested = tuple(int(part) for part in version.split(".")[:2]), TESTED_VERSIONS[product]
+    if found < least:
+        raise EngineError(f"the engine is {product} {version}, at least {product} {_dotted(least)} is needed")
+    if found > tested and os.environ.get(UNTESTED_VARIABLE) != _dotted(found):
+        raise EngineError(
+            f"the engine is {product} {version}, and this version of azimuth is tested up to {product} "
+            f"{_dotted(tested)}. Backups and slot moves may fail on its new data types: use a tested engine, "
+            f"or set {UNTESTED_VARIABLE}={_dotted(found)} for every node and command"
+        )
     return f"{product} {version}"
 
 
+def _dotted(version: Sequence[int]) -> str:
+    return ".".join(map(str, version))
+
+
 def version_in_info(info: dict[str, str]) -> str:
-    """Return a string such as "Valkey 9.1.2" from the fields of INFO server. Raises EngineError if the
-    version is too old. The Redis version that Valkey reports for compatibility is ignored."""
+    """Return a string such as "Valkey 9.1.2" from the fields of INFO server. Raises EngineError as
+    `checked_version` does. The Redis version that Valkey reports for compatibility is ignored."""
     if "valkey_version" in info:
         return checked_version("Valkey", info["valkey_version"])
     return checked_version("Redis", info.get("redis_version", "0.0"))
@@ -140,6 +153,7 @@ def command_line(
         ("repl-diskless-load", "on-empty-db"),
         ("sanitize-dump-payload", "yes"),
         ("rename-command", "MIGRATE", ""),  # a script could use it to block or to send keys anywhere
+        ("crash-memcheck-enabled", "no"),  # a test of all its memory would delay the end of a crashed engine
         ("enable-debug-command", "yes"),  # for DEBUG DIGEST; clients never reach DEBUG
         ("latency-monitor-threshold", "100"),  # ms; without it LATENCY reports nothing
         ("maxclients", str(maxclients)),
