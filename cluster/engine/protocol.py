@@ -9,7 +9,7 @@ of these states:
 
 * As a **replica** the engine requests the effect stream (`on_feed_requested`). The node answers with
   `feed_full` or `feed_continue`, and then writes committed effects with `feed`. A replica never expires or
-  evicts keys on its own.
+  evicts keys on its own. If it rejects an effect, it dies before it reports a later offset (`REJECTED`).
 * As a **primary** it executes the commands from its lanes and reports every effect, in order, through
   `on_effects` (the tap).
 * A **lane** is one client connection to the engine, with replies strictly in command order. Lanes can be
@@ -29,6 +29,7 @@ from azimuth.cluster.rdb.engine_format import EngineFormat
 from azimuth.cluster.types import Offset
 
 EMPTY_STREAM = Offset(0)
+REJECTED: Final = "rejected a logged write"  # the first words of the reason for every such death
 # The number of databases in every engine, even where clients see only the first. The effect stream may select
 # any of them, and an engine with fewer would apply effects to the wrong database.
 DATABASES: Final = 16

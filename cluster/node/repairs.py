@@ -10,6 +10,10 @@ because they gave it these data. The primary's data count, because clients have 
 3. It asks the leader for a snapshot of a later entry than it has committed, and starts its engine from that.
 4. If it is elected meanwhile and finds no member that can serve, the primary's data are out of reach. The
    replica then resumes with its own, so that the shard stays available.
+
+A replica whose engine rejects a logged effect is rebuilt likewise, without an order. Typically an older
+engine accepted that command, and the primary's snapshot has its result. Such a replica never resumes with its
+own data, because they lack an acknowledged write.
 """
 
 from collections.abc import Callable, Collection, Iterable
@@ -25,12 +29,20 @@ from azimuth.cluster.types import NodeId
 DIFFERS: Final = "has other data than the primary, and waits for the primary's snapshot"
 _ORDER, _REQUEST = b"o", b"r"  # the first byte of a message; an index follows
 _INDEX_BYTES: Final = 8
+# Clients may keep sending the rejected command, and each repair costs the primary a snapshot.
+_BACKOFF_STEP_US: Final = 1_000_000
+_BACKOFF_MAX_US: Final = 30_000_000
 
 
 class Repairs(Part):
     """Both sides of a repair."""
 
-    def __init__(self, context: NodeContext, send: Callable[[NodeId, bytes], None]) -> None:
+    def __init__(
+        self, context: NodeContext, send: Callable[[NodeId, bytes], None], request_copy: Callable[[int], None]
+    ) -> None:
+        """Create the part. `request_copy(index)` asks members for a snapshot of an entry after `index`."""
+        self._request_copy = request_copy
+        self._backoff_us = self._next_request_us = 0
         self._context = context
         self._send = send
         self._orders: dict[NodeId, int] = {}  # on the primary: its commit index when a replica differed
@@ -79,6 +91,20 @@ class Repairs(Part):
             replica.stop_engine(DIFFERS)
             context.snapshots.replaced_up_to = max(index, context.raft.commit_index)
 
+    def on_rejected(self, reason: str) -> None:
+        """Keep the engine stopped until a snapshot covers all effects that it was fed. `reason` describes
+        the effect that it has rejected."""
+        context, replica = self._context, self._context.replica
+        context.log.error("write_rejected", reason=reason, index=replica.fed_effects_index)
+        replica.stop_engine(
+            f"{reason}, and waits for the primary's snapshot. If the shard has no primary, start a node with "
+            "the engine that wrote the log"
+        )
+        if context.snapshots is not None:
+            context.snapshots.replaced_up_to = replica.fed_effects_index - 1
+        self._next_request_us = context.host.now_us() + self._backoff_us
+        self._backoff_us = min(self._backoff_us + _BACKOFF_STEP_US, _BACKOFF_MAX_US)
+
     def on_tick(self, now_us: int) -> None:
         """Start the engine again when the repair has ended."""
         context, snapshots, replica = self._context, self._context.snapshots, self._context.replica
@@ -86,15 +112,20 @@ class Repairs(Part):
             return
         start = replica.rebuilds_from
         is_repaired = start is not None and start.index > snapshots.replaced_up_to
-        if is_repaired or replica.leader_transfer.lacked_candidate:
+        if is_repaired or (replica.outdated == DIFFERS and replica.leader_transfer.lacked_candidate):
             context.log.warning("repair_finished" if is_repaired else "repair_abandoned")
             snapshots.replaced_up_to = None
             replica.resume_engine()
 
-    def _request_snapshot(self) -> None:
+    def _request_snapshot(self, now_us: int) -> None:
         snapshots, leader = self._context.snapshots, self._context.raft.leader
         after_index = None if snapshots is None else snapshots.replaced_up_to
-        if after_index is not None and leader is not None and leader != self._context.node_id:
+        if after_index is None:
+            return
+        if self._context.replica.outdated != DIFFERS:
+            if now_us >= self._next_request_us:
+                self._request_copy(after_index)
+        elif leader is not None and leader != self._context.node_id:
             self._send(leader, _REQUEST + after_index.to_bytes(_INDEX_BYTES, "little"))
 
     # -- inputs --
@@ -110,4 +141,4 @@ class Repairs(Part):
         members = [node.id for node in self._context.shard.nodes] if self._context.is_primary else []
         self.keep_orders(members)
         self.order(self._orders)
-        self._request_snapshot()
+        self._request_snapshot(now_us)

@@ -6,6 +6,7 @@ from azimuth.cluster.node import Node
 from azimuth.cluster.node.health.monitor import HealthMonitor
 from azimuth.cluster.node.health.slowness import Component
 from azimuth.cluster.runtime.valkey.engine import ValkeyEngine
+from azimuth.cluster.runtime.valkey.rejections import SKIP_VARIABLE, skips_rejected_writes
 from azimuth.cluster.shard.replica_host import Serving
 
 CRASH_LOOP_DEATHS: Final = 3
@@ -52,6 +53,8 @@ def engine_problems(node: Node, engine: ValkeyEngine, crash_loop: CrashLoop) -> 
     found = [crash_loop.problem()]
     if node.replica.outdated:
         found.append(f"its engine {node.replica.outdated}")
+    if skips_rejected_writes():
+        found.append(f"its engine may drop acknowledged writes: restart the node without {SKIP_VARIABLE}")
     if engine.memory is not None and engine.pid:
         found.append(engine.memory.problem)
     if engine.busy_reply and engine.pid:

@@ -344,6 +344,7 @@ class NodeProcess:
                 snapshot_directory=self.data / SNAPSHOTS_NAME,
                 maxclients=sessions_max + ENGINE_CLIENTS_BESIDE,
                 crc32c_of=self._crc32c_of,
+                refused_writers=self.snapshots.refused_writers,
                 memory=memory,
                 disk_reserve_bytes=self.snapshots.reserve_bytes,
                 keys=self.file_keys,

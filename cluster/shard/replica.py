@@ -24,7 +24,8 @@ Rules:
 4. The feed never continues on an engine that executed uncommitted effects. This is decided by (index, term),
    not by offset.
 5. An engine is never fed effects of a newer engine version (engine_version.py). It is taken out of service
-   until the node restarts with a newer engine. The same holds for modules (node/modules.py).
+   until the node restarts with a newer engine. The same holds for modules (node/modules.py), and for an
+   engine that rejects an effect (node/repairs.py).
 
 A rebuild starts from the newest snapshot, or from an empty engine if there is none (`start_from`).
 """
@@ -168,6 +169,7 @@ class ShardReplica:
         self._log = log
         self._feeding = False  # the feed is open and in step with `_fed_index`
         self._fed_index = Index(0)  # last committed entry handed to the feed
+        self.fed_effects_index = Index(0)  # the last of those entries that has effects
         self._rebuild_index: Index | None = None  # commit index that the rebuild must reach, once known
         self._rebuild_offset: Offset | None = None  # offset that the rebuild must reach, once known
         self._polling = False
@@ -693,6 +695,7 @@ class ShardReplica:
                 if major_minor != self._major_minor and not self._check_engine_version(major_minor):
                     return False
                 effects.append(self._next_effects(entry.payload))
+                self.fed_effects_index = entry.index
             self._fed_index = entry.index
         if effects and len(effects[0]) > FEED_COPY_BYTES:
             engine.feed(effects[0][:-FEED_COPY_BYTES])

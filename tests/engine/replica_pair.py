@@ -7,8 +7,10 @@ import os
 import signal
 from collections.abc import Iterator
 from contextlib import contextmanager
+from pathlib import Path
 
 from azimuth.cluster.control.local.up import DEFAULT_AZS, free_base_port
+from azimuth.cluster.runtime.valkey.rejections import Rejections
 from tests.support.stock_engine import Connection, stock_engine
 from tests.support.waiting import wait_until
 
@@ -18,6 +20,7 @@ COMPACT_LIMITS = [b"hash-max-listpack-entries", b"set-max-listpack-entries", b"z
 class ReplicaPair:
     def __init__(self, primary: Connection, replica: Connection, port: int) -> None:
         self.primary, self.replica, self._port = primary, replica, port
+        self._log_position = 0
 
     @contextmanager
     def replica_lagging(self) -> Iterator[None]:
@@ -33,6 +36,12 @@ class ReplicaPair:
         finally:
             os.kill(pid, signal.SIGCONT)
 
+    def rejected_command(self) -> str:
+        """Return the first command whose error would have stopped the replica in a node, or ""."""
+        directory = Path(self.replica.call(b"CONFIG", b"GET", b"dir")[1].decode())
+        position, self._log_position = self._log_position, (directory / "log").stat().st_size
+        return Rejections(directory / "log", position).first_command()
+
     def _is_in_step(self) -> bool:
         role = self.replica.call(b"ROLE")
         return isinstance(role, list) and role[3:] == [b"connected", self.primary.call(b"ROLE")[1]]
@@ -46,6 +55,7 @@ class ReplicaPair:
         self.wait_for_replica()
         self.replica.call(b"DEBUG", b"SET-ACTIVE-EXPIRE", b"0")
         self.replica.call(b"REPLICAOF", b"NO", b"ONE")
+        assert not self.rejected_command()
         ours, theirs = contents(self.primary), contents(self.replica)
         pairs = {key: (ours.get(key), theirs.get(key)) for key in sorted({*ours, *theirs})}
         return {key: pair for key, pair in pairs.items() if pair[0] != pair[1]}

@@ -43,8 +43,9 @@ def pair(shared_pair):
     return shared_pair
 
 
-def differences(pair):
+def differences(pair, rejected=""):
     pair.wait_for_replica()
+    assert pair.rejected_command() == rejected
     pair.primary.call(b"HELLO", b"2")
     engines = TwoEngines(pair.primary, pair.replica)
     engines.has_modules = True
@@ -93,7 +94,7 @@ def test_arrpop_with_format_is_refused_because_a_replica_rejects_it(pair):
         for way in WAYS:
             assert "with FORMAT is refused" in str(front(way, command))
         assert pair.primary.call(*words_of(command)) == [3]
-    assert differences(pair) == {(0, "k"): "value"}
+    assert differences(pair, rejected="JSON.ARRPOP") == {(0, "k"): "value"}
 
 
 def chunks_of(engine, family, key):

@@ -25,7 +25,7 @@ MUTANTS = (
     Mutant(
         why="replicas wait for ever for the snapshot of a primary that has died",
         file="cluster/node/repairs.py",
-        old="if is_repaired or replica.leader_transfer.lacked_candidate:",
+        old="if is_repaired or (replica.outdated == DIFFERS and replica.leader_transfer.lacked_candidate):",
         new="if is_repaired:",
         test=_REPAIRS + "test_shard_serves_again_if_the_primary_dies_while_all_replicas_wait",
     ),

@@ -185,7 +185,7 @@ def new_engine(kind: str, directory: Path, recorder: Recorder, **options: Any) -
     if kind == "model":
         files = Files(snapshots_beside(directory))
         return ModelEngine(events=recorder, clock=WallClock(), defer=loop.call_soon, files=files)
-    binary = find_engine(None) if kind == "valkey" else redis_binary()
+    binary = options.pop("binary", None) or (find_engine(None) if kind == "valkey" else redis_binary())
     assert binary is not None
     return ValkeyEngine(
         binary=binary,

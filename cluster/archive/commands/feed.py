@@ -31,6 +31,7 @@ from azimuth.cluster.rdb.file_conversion import FileConverter
 from azimuth.cluster.rdb.packed import ListpackForm
 from azimuth.cluster.rdb.payload import payload_in_form
 from azimuth.cluster.runtime.valkey.pipe_load import empty_rdb_like
+from azimuth.cluster.runtime.valkey.rejections import Rejections
 from azimuth.cluster.shard.stream import commands_in
 from azimuth.cluster.system.valkey.binary import last_words, version_in_info
 
@@ -78,8 +79,10 @@ def replay_into(client: Any, reader: ReplaySource, end: int, on_bytes: Callable[
             _wait_for_offset(client, connection, end)
         except ConnectionError, redis.exceptions.RedisError:
             raise EngineError(f"the engine does not accept the archived data: {last_words(log)}") from None
-    if client.info("stats").get("unexpected_error_replies"):
-        raise EngineError(f"the engine could not apply an archived command: {_first_refusal(log)}")
+    if name := Rejections(log, 0).first_command():
+        raise EngineError(
+            f"the engine could not apply an archived {name}: name the engine that wrote it with --engine"
+        )
 
 
 def _probe_form(client: Any) -> ListpackForm:
@@ -172,9 +175,3 @@ def _wait_for_offset(client: Any, connection: socket.socket, offset: int) -> Non
     while client.execute_command("ROLE")[3:] != [b"connected", offset]:
         if select.select([connection], [], [], POLL_S)[0] and not connection.recv(_RECEIVE_BYTES):
             raise ConnectionResetError
-
-
-def _first_refusal(log: Path) -> str:
-    with log.open(encoding="utf-8", errors="replace") as lines:
-        found = next((line for line in lines if "== CRITICAL ==" in line), "")
-    return found.partition("== CRITICAL ==")[2].strip() or "it gave no reason"

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from azimuth.cluster.engine.forks import EngineForks
-from azimuth.cluster.engine.protocol import EngineEvents
+from azimuth.cluster.engine.protocol import REJECTED, EngineEvents
 from azimuth.cluster.errors import SnapshotInvalid
 from azimuth.cluster.node import Node
 from azimuth.cluster.node.data_directory.files import SNAPSHOTS_NAME
@@ -65,6 +65,7 @@ class ProcessSnapshots:
         self.files = files
         self.forks = forks
         self.engine: ValkeyEngine | None = None  # the engine of the latest replay
+        self.refused_writers: set[str] = set()  # see `EngineState`
         self._data = data
         self._wal = wal
         self._keys = keys
@@ -108,6 +109,7 @@ class ProcessSnapshots:
             backlog=ENGINE_BACKLOG,
             snapshot_directory=self._data / SNAPSHOTS_NAME,
             nice=ENGINE_NICE,
+            refused_writers=self.refused_writers,
             keys=self._keys,
             disk_reserve_bytes=self.reserve_bytes,
         )
@@ -157,19 +159,23 @@ class ProcessSnapshots:
         """Return the snapshot of the consistent `cut`, or else one that covers everything committed so far,
         and the path of its data file. The snapshot is not deleted until the caller passes it to `release`.
 
-        A second engine loads the file and computes its digest. If that engine does not fit in memory, the
-        snapshot comes from a fork and has no digest.
+        A second engine loads the file and computes its digest. If that engine does not fit in memory, or
+        rejects the stored data, the snapshot comes from a fork and has no digest.
 
         `progress(phase, done_bytes, total_bytes)` is called periodically. Raises SnapshotInvalid on failure.
         """
-        newest = self._present().newest
+        newest, reason = self._present().newest, "no memory for a second engine"
+        refused_before = len(self.refused_writers)
         if self.forks.has_memory_for_replay(0 if newest is None else newest.size):
             try:
                 return await self._take(progress, cut, needs_digest=True)
             except SnapshotInvalid as error:
-                if OUT_OF_MEMORY not in str(error):
+                # Its executable may have been replaced since the serving engine started.
+                if REJECTED in str(error) or len(self.refused_writers) > refused_before:
+                    reason = str(error)
+                elif OUT_OF_MEMORY not in str(error):
                     raise
-        self._log.warning("snapshot_without_digest", reason="no memory for a second engine")
+        self._log.warning("snapshot_without_digest", reason=reason)
         return await self._take(progress, cut, needs_digest=False)
 
     async def _take(

@@ -16,7 +16,9 @@ Rules:
 5. The loop that boots engines must run in the process's main thread: on Linux the engine is killed when the
    *thread* that started it ends.
 6. A snapshot is never repaired, partly loaded or treated as empty. The engine is killed if it aborts the load
-   LOADS_MAX times, or if the file cannot be read.
+   LOADS_MAX times, or if the file cannot be read. After a failed load of another version's file, that
+   version's files are sent in this engine's form of listpacks. That conversion is too slow for every file.
+7. An engine that has rejected an effect is killed before it reports a later offset (rejections.py).
 
 Not implemented: TLS (all connections use loopback or a 0700 directory), and resuming a broken tap more than
 once per break. If the node is killed with SIGKILL, a temporary socket directory (used only for long paths)

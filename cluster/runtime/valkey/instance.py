@@ -27,7 +27,7 @@ from typing import Any, Final
 import hiredis
 
 from azimuth.cluster.engine.info import parse_info
-from azimuth.cluster.engine.protocol import EngineEvents, Lane
+from azimuth.cluster.engine.protocol import REJECTED, EngineEvents, Lane
 from azimuth.cluster.errors import EngineError
 from azimuth.cluster.front.commands.info import with_fields
 from azimuth.cluster.front.commands.parameters import (
@@ -43,14 +43,15 @@ from azimuth.cluster.front.protocol.lua import PLACE_SETTING
 from azimuth.cluster.front.protocol.resp import encode_command
 from azimuth.cluster.front.session.slow_log import OWN_CLIENT_NAME
 from azimuth.cluster.rdb.engine_format import EngineFormat, probe_commands, probed_format
+from azimuth.cluster.rdb.packed import ListpackForm
 from azimuth.cluster.runtime.memory.engine import EngineMemory, decay_command
-from azimuth.cluster.runtime.valkey import rdb_version
+from azimuth.cluster.runtime.valkey import rdb_version, rejections
 from azimuth.cluster.runtime.valkey.connections import Admin, Feed, LaneLink, Tap
 from azimuth.cluster.runtime.valkey.module_digest import combined, digest_commands
 from azimuth.cluster.runtime.valkey.negative_zero import normalize_as_on_load
 from azimuth.cluster.runtime.valkey.pipe_load import load_through_pipe
 from azimuth.cluster.runtime.valkey.process import DUMP_NAME, EngineProcess
-from azimuth.cluster.runtime.valkey.rdb_transfer import receive_dump, send_snapshot, take_dump
+from azimuth.cluster.runtime.valkey.rdb_transfer import receive_dump, send_snapshot, take_dump, writer_of
 from azimuth.cluster.runtime.valkey.state import EngineState
 from azimuth.cluster.search.queries.rescan import COMMANDS_TO_RESCAN
 from azimuth.cluster.system.valkey.binary import EMPTY_RDB, command_line, version_in_info
@@ -87,6 +88,7 @@ class EngineInstance:
         self._own_id: str | None = None  # the replication id the engine gave itself when last promoted
         self._answer_pending = False  # the engine is not yet known to have accepted the last PSYNC answer
         self._loading: str | None = None  # the snapshot that was last sent, until it is known to be loaded
+        self._writer = ""  # the version of the engine that wrote it
         self._is_piping = False  # the engine has its offset, but not yet its data (pipe_load.py)
         self._swaps_data = False  # it keeps its old data until a full sync has been loaded
         self._was_fed = False
@@ -192,6 +194,13 @@ class EngineInstance:
         self.engine.format = await self._probe_format()
         self.shrinks_in_place = info.get("mem_allocator") == "libc" and sys.platform == "linux"
         await self._ask("CONFIG", "SET", "masterauth", self.secret)
+        if self.engine.has_modules:
+            self._poll_rejections()
+        elif not rejections.skips_rejected_writes():
+            await self._ask("CONFIG", "SET", "propagation-error-behavior", "panic")
+        if self.engine.keys is not None:
+            with suppress(EngineError):  # a crash report shows the command, and Redis 7 lacks this option
+                await self._ask("CONFIG", "SET", "hide-user-data-from-log", "yes")
         self._version = version.split()[-1]
         self.engine.splits_script_errors = await splits_script_errors(self.process.socket)
         await self._ask("SCRIPT", "FLUSH")
@@ -450,6 +459,16 @@ class EngineInstance:
 
     # -- replica: the feed
 
+    def _poll_rejections(self) -> None:
+        self._later(rejections.POLL_S, self._poll_rejections)
+        self._maybe_fail_for_rejection()
+
+    def _maybe_fail_for_rejection(self) -> bool:
+        """Kill the engine if it has rejected an effect without crashing, and return whether it was killed."""
+        if self.engine.has_modules and self.process.rejected_command():
+            self.fail(REJECTED)
+        return self.state is State.OVER
+
     def on_psync(self, feed: Feed, replication_id: bytes, position: bytes) -> None:
         """Handle the engine's PSYNC request by reporting the engine's replication offset to the node.
 
@@ -471,7 +490,7 @@ class EngineInstance:
         named = replication_id.decode(errors="replace")
 
         def decide(reply: object) -> None:
-            if self._feed is not feed or self.state is not State.REPLICA:
+            if self._feed is not feed or self.state is not State.REPLICA or self._maybe_fail_for_rejection():
                 return
             if named in (self.engine.replication_id, self._own_id) and position.isdigit():
                 feed.offered = Offset(int(position) - 1)
@@ -520,24 +539,35 @@ class EngineInstance:
         else:
             self._loading = snapshot.name
             self._feed.hold()
-            self._is_piping = self.engine.keys is not None and (
-                self.engine.has_modules or would_hold_two_copies
+            self._writer = writer_of(snapshot, self.engine.keys)
+            is_refused = self._writer in self.engine.refused_writers
+            form = self.engine.format.form if is_refused else ListpackForm.ANY
+            self._is_piping = form is not ListpackForm.ANY or (
+                self.engine.keys is not None and (self.engine.has_modules or would_hold_two_copies)
             )
-            self._spawn_task(self._send_snapshot(self._feed, head, snapshot))
+            self._spawn_task(self._send_snapshot(self._feed, head, snapshot, form))
 
-    async def _send_snapshot(self, feed: Feed, head: bytes, snapshot: Path) -> None:
-        crc32c_of = self.engine.crc32c_of
+    async def _send_snapshot(self, feed: Feed, head: bytes, snapshot: Path, form: ListpackForm) -> None:
+        crc32c_of, keys = self.engine.crc32c_of, self.engine.keys
         try:
             crc32c = None if crc32c_of is None else crc32c_of(snapshot.name)
-            if self._is_piping and (keys := self.engine.keys) is not None:
+            if self._is_piping:
                 pipe = self.engine.directory / DUMP_NAME
-                await load_through_pipe(feed, head, snapshot, crc32c, keys, pipe=pipe, ask=self._ask)
+                await load_through_pipe(feed, head, snapshot, crc32c, keys, form, pipe=pipe, ask=self._ask)
                 self._is_piping = False
-            elif not await send_snapshot(feed, head, snapshot, crc32c, self.engine.keys):
+            elif not await send_snapshot(feed, head, snapshot, crc32c, keys):
                 return
-            self.log.info("snapshot_sent", name=snapshot.name)
+            self.log.info("snapshot_sent", name=snapshot.name, is_converted=form is not ListpackForm.ANY)
         except (OSError, EngineError) as error:
             self.fail(f"snapshot {snapshot.name}: {error}")
+
+    def _note_refused_snapshot(self) -> None:
+        """Have the files of another engine version converted from now on, if their form may have failed a
+        load. An engine that reads from a pipe does not log the cause."""
+        if self._loading is None or self._writer == self._version:
+            return
+        if self._is_piping or "integrity check failed" in self.process.load_error():
+            self.engine.refused_writers.add(self._writer)
 
     def _on_load_aborted(self) -> bool:
         """Count a failed snapshot load, and return whether the engine was killed as a result.
@@ -545,6 +575,7 @@ class EngineInstance:
         The engine is killed after LOADS_MAX failures in a row. A single failure may be a broken connection,
         but repeated failures mean that the engine rejects the snapshot.
         """
+        self._note_refused_snapshot()
         self._loads_failed += 1
         name, self._loading = self._loading, None
         if self._loads_failed < LOADS_MAX:
@@ -600,7 +631,7 @@ class EngineInstance:
             offset = self._offset_in_role(role)
             if offset is None:
                 self._later(OFFSET_RETRY_S, lambda: self._when_offset_known(act))
-            else:
+            elif not self._maybe_fail_for_rejection():
                 self._on_answer_accepted()
                 act(offset)
 
@@ -956,10 +987,13 @@ class EngineInstance:
         ended."""
         if self.state is State.OVER:
             return
+        self._note_refused_snapshot()
         if failure := self.process.memory_failure():
             reason = (
                 failure if self._loading is None else f"{failure} (while loading snapshot {self._loading})"
             )
+        elif name := self.process.rejected_command():
+            reason = f"{REJECTED} ({name}; engine.log has the error)"
         self.end()
         self.log.error("engine_died", reason=reason)
         self.loop.call_soon(self._on_over, self, reason)

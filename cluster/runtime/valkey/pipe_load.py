@@ -3,7 +3,8 @@
 An engine normally reads a full sync straight from its socket. If one of its modules cannot handle read
 errors, as RedisBloom cannot, it first writes the data to a file. So such an engine gets an empty full sync,
 which sets its replication offset, and then reloads its data from a named pipe. An engine before Valkey 8.1 is
-reloaded in the same way, because it would keep its old data in memory while it reads from its socket.
+reloaded in the same way, because it would keep its old data in memory while it reads from its socket. So is
+any engine whose file is converted, because a full sync must begin with the size.
 
 Between the two steps the engine reports an offset whose data it lacks. The caller must ignore that offset,
 and must kill the engine if the load fails or the engine asks for a new sync meanwhile.
@@ -19,12 +20,13 @@ from pathlib import Path
 from typing import Final
 
 from azimuth.cluster.errors import EngineError
+from azimuth.cluster.rdb.packed import ListpackForm
 from azimuth.cluster.runtime.valkey.connections import Feed
 from azimuth.cluster.runtime.valkey.rdb_transfer import (
     TRAILER_BYTES,
     DataFile,
     open_data_file,
-    write_to_socket,
+    write_in_form,
 )
 from azimuth.cluster.system.valkey.binary import EMPTY_RDB
 from azimuth.cluster.wal.encryption import FileKeys
@@ -40,15 +42,17 @@ async def load_through_pipe(
     head: bytes,
     snapshot: Path,
     crc32c: int | None,
-    keys: FileKeys,
+    keys: FileKeys | None,
+    form: ListpackForm,
     *,
     pipe: Path,
     ask: Callable[..., Awaitable[object]],
 ) -> None:
     """Make the engine load the file `snapshot`, and then release `feed`, which the caller must hold.
 
-    `head` is the FULLRESYNC reply, and `crc32c` the file's checksum or None. `pipe` is the path of the
-    engine's own RDB file. `ask(*words)` sends the engine a command. Raises OSError or EngineError.
+    `head` is the FULLRESYNC reply, and `crc32c` the file's checksum or None. Its listpacks are converted
+    to `form`. `pipe` is the path of the engine's own RDB file. `ask(*words)` sends the engine a command.
+    Raises OSError or EngineError.
     """
     with closing(open_data_file(snapshot, keys)) as file:
         empty = empty_rdb_like(file.read(0, min(HEADER_BYTES, file.size())))
@@ -62,7 +66,7 @@ async def load_through_pipe(
         os.mkfifo(pipe, 0o600)
         reload = asyncio.ensure_future(ask("DEBUG", "RELOAD", "NOSAVE"))
         try:
-            await _write(file, await _open(pipe, reload), feed, crc32c)
+            await _write(file, await _open(pipe, reload), feed, crc32c, form)
             feed.taken_slowly = True  # from here on, silence is the engine's own
             await reload
         finally:
@@ -103,10 +107,10 @@ async def _open(pipe: Path, reload: asyncio.Future[object]) -> int:
     raise EngineError(f"the engine did not read it: {reload.exception() or reload.result()}")
 
 
-async def _write(file: DataFile, descriptor: int, feed: Feed, crc32c: int | None) -> None:
+async def _write(file: DataFile, descriptor: int, feed: Feed, crc32c: int | None, form: ListpackForm) -> None:
     """Write `file` to `descriptor` in a worker thread, and close the descriptor."""
     loop = asyncio.get_running_loop()
-    work = loop.run_in_executor(None, write_to_socket, file, file.size(), descriptor, feed, crc32c)
+    work = loop.run_in_executor(None, write_in_form, file, descriptor, feed, crc32c, form)
     try:
         await asyncio.shield(work)
     except asyncio.CancelledError:

@@ -27,6 +27,7 @@ from azimuth.cluster.runtime.memory.limits import (
     process_memory,
 )
 from azimuth.cluster.runtime.valkey.fork_children import kill_fork_children
+from azimuth.cluster.runtime.valkey.rejections import Rejections
 from azimuth.cluster.system.socket_directory import make_socket_directory, remove_socket_directory
 from azimuth.cluster.system.valkey.binary import (
     ENGINE_ENVIRONMENT,
@@ -60,6 +61,7 @@ class EngineProcess:
         self._popen: subprocess.Popen[bytes] | None = None
         self._log = directory / LOG_NAME
         self._log_begin = 0  # the log's size when this process started
+        self._rejections = Rejections(self._log, 0)
         self._oom_kills: deque[int] = deque(maxlen=OOM_SAMPLES)  # recent values of the kernel's counter
 
     def prepare(self) -> None:
@@ -83,7 +85,7 @@ class EngineProcess:
         """
         self.sample_oom_kills()
         with open_engine_log(self._log) as output:
-            self._log_begin = output.tell()
+            self._log_begin = self._rejections.position = output.tell()
             self._popen = subprocess.Popen(
                 guarded(argv, guard),
                 stdin=subprocess.PIPE if guard == "pipe" else subprocess.DEVNULL,
@@ -148,6 +150,10 @@ class EngineProcess:
         """Return the last RDB load error that this process logged, or ""."""
         return load_error(self._log, self._log_begin)
 
+    def rejected_command(self) -> str:
+        """Return the name of the replicated command that this process has rejected, or ""."""
+        return "" if self._popen is None else self._rejections.first_command()
+
     def sample_oom_kills(self) -> None:
         """Record the kernel's count of OOM kills. If the engine dies later, a higher count points to the OOM
         killer. The caller must call this periodically to keep the baseline recent."""
@@ -174,9 +180,10 @@ class EngineProcess:
         return f"{OUT_OF_MEMORY}: it held {resident >> 20} MB, and {pool.name} had only {left} MB left"
 
     def rotate_log(self) -> None:
+        self.rejected_command()  # reads the lines that the rotation removes
         with contextlib.suppress(OSError):
             if _rotate_log(self._log):
-                self._log_begin = 0
+                self._log_begin = self._rejections.position = 0
 
 
 def _watch_exit(

@@ -12,6 +12,9 @@ for one value at a time:
 
 If that is not possible either, the check raises `CheckIncomplete`. So it does if a child stops working.
 
+A node converts the listpacks of a file that its engine refuses (rdb_transfer.py). So a file that fails is
+checked again in the engine's form.
+
 The children's output may contain keys, so only known messages are taken from it.
 """
 
@@ -35,6 +38,8 @@ from azimuth.cluster.engine.forks import CheckIncomplete
 from azimuth.cluster.engine.info import parse_info
 from azimuth.cluster.errors import EngineError, SnapshotInvalid
 from azimuth.cluster.rdb.encoding import RdbError
+from azimuth.cluster.rdb.file_conversion import FileConverter
+from azimuth.cluster.rdb.packed import ListpackForm
 from azimuth.cluster.rdb.parser import Aux, Library, Parser, Records
 from azimuth.cluster.rdb.trial_file import Keys
 from azimuth.cluster.runtime.memory.limits import DataLimit, memory_pools, prefer_for_oom_kill, process_memory
@@ -97,12 +102,16 @@ class RdbCheck:
         self._watchdog = _Watchdog()
         self._checker: _Child | None = None
         self._trial: _TrialLoad | None = None
+        self._conversion: _Conversion | None = None
 
     @property
     def progress(self) -> int:
         return self._watchdog.progress
 
     def feed(self, data: bytes) -> None:
+        self._feed(data if self._conversion is None else self._conversion.feed(data))
+
+    def _feed(self, data: bytes) -> None:
         if self._lacking:
             raise CheckIncomplete(f"this node lacks {self._lacking}")
         if data and not self._size:
@@ -126,11 +135,29 @@ class RdbCheck:
             self._trial = _TrialLoad(self._binary, self._modules, keys, self._watchdog)
 
     def finish(self) -> bool:
+        if self._conversion is not None:
+            self._feed(self._conversion.finish())
+            return self._finish_pass()
+        try:
+            return self._finish_pass()
+        except SnapshotInvalid as failure:
+            self._end_pass()
+            try:
+                self._conversion = _Conversion(trial.probe_format(self._binary).form, failure)
+            except EngineError:
+                raise failure from None
+            return False
+
+    def _end_pass(self) -> None:
+        self.close()
+        self._header, self._size = b"", 0
+
+    def _finish_pass(self) -> bool:
         if self._offset is not None and (offset := _offset_in(self._header)) != b"%d" % self._offset:
             raise SnapshotInvalid(f"the file has the offset {offset.decode()!r} instead of {self._offset}")
         if not self._is_second_pass and not self._finish_checker():
-            self.close()
-            self._is_second_pass, self._header, self._size = True, b"", 0
+            self._end_pass()
+            self._is_second_pass = True
             return False
         if self._trial is not None:
             self._trial.finish()
@@ -158,6 +185,28 @@ class RdbCheck:
             if reader is not None:
                 reader.close()
         self._checker = self._trial = None
+
+
+class _Conversion:
+    """The conversion of a file to `form`, in each pass that follows `failure`. Its methods raise that error
+    again if the form was not the cause."""
+
+    def __init__(self, form: ListpackForm, failure: SnapshotInvalid) -> None:
+        self._form, self._failure = form, failure
+        self._converter = FileConverter(form)
+
+    def feed(self, data: bytes) -> bytes:
+        with suppress(RdbError):
+            return self._converter.feed(data)
+        raise self._failure
+
+    def finish(self) -> bytes:
+        converter, self._converter = self._converter, FileConverter(self._form)
+        with suppress(RdbError):
+            rest = converter.finish()
+            if converter.has_converted:
+                return rest
+        raise self._failure
 
 
 def _offset_in(header: bytes) -> bytes:

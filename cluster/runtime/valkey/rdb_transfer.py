@@ -11,6 +11,7 @@ would write unencrypted data.
 import asyncio
 import errno
 import os
+import re
 import select
 import shutil
 import socket
@@ -23,8 +24,10 @@ from typing import Protocol
 
 import google_crc32c
 
-from azimuth.cluster.errors import EngineError
-from azimuth.cluster.rdb.encoding import crc64
+from azimuth.cluster.errors import AzimuthError, EngineError
+from azimuth.cluster.rdb.encoding import RdbError, crc64
+from azimuth.cluster.rdb.file_conversion import FileConverter
+from azimuth.cluster.rdb.packed import ListpackForm
 from azimuth.cluster.runtime.valkey import rdb_version
 from azimuth.cluster.runtime.valkey.connections import Feed, command
 from azimuth.cluster.system.directory import RealFile, check_room
@@ -37,6 +40,8 @@ RECEIVE_TIMEOUT_US = 20_000
 POLL_MS = 100  # how often a blocked sender checks whether the connection is gone
 RDB_END = b"\xff"  # the opcode in front of the CRC-64
 TRAILER_BYTES = 9  # the opcode and the CRC-64
+_WRITER = re.compile(rb"\xfa.(?:valkey|redis)-ver.([\d.]+)", re.DOTALL)  # the first auxiliary field
+_WRITER_BYTES = 64
 _sendfile = os.sendfile
 
 
@@ -55,6 +60,14 @@ class DataFile(Protocol):
 def open_data_file(path: Path, keys: FileKeys | None) -> DataFile:
     file = RealFile(os.open(path, os.O_RDONLY | os.O_CLOEXEC))
     return file if keys is None else EncryptedFile(file, keys)
+
+
+def writer_of(path: Path, keys: FileKeys | None) -> str:
+    """Return the version of the engine that wrote the RDB file `path`, such as "9.0.3", or "" if unknown."""
+    with suppress(OSError, AzimuthError), closing(open_data_file(path, keys)) as file:
+        if found := _WRITER.search(file.read(0, min(_WRITER_BYTES, file.size()))):
+            return found[1].decode()
+    return ""
 
 
 async def send_snapshot(
@@ -99,11 +112,44 @@ async def send_snapshot(
     return whole
 
 
+def write_in_form(file: DataFile, pipe: int, feed: Feed, crc32c: int | None, form: ListpackForm) -> None:
+    """Write `file` to the non-blocking `pipe` like `write_to_socket`, with its listpacks in `form`."""
+    size, converter, crc = file.size(), FileConverter(form), 0
+    if form is ListpackForm.ANY:
+        write_to_socket(file, size, pipe, feed, crc32c)
+        return
+    for position in range(0, size, PIECE_BYTES):
+        data = file.read(position, min(PIECE_BYTES, size - position))
+        crc, is_last = google_crc32c.extend(crc, data), position + PIECE_BYTES >= size
+        if is_last and crc32c not in (None, crc):
+            raise EngineError("is not what its manifest says")
+        try:
+            rest = memoryview(converter.feed(data) + (converter.finish() if is_last else b""))
+        except RdbError:  # its message may name a key
+            raise EngineError(f"is damaged within its first {position + len(data)} bytes") from None
+        while rest:
+            if not feed.is_open:
+                return
+            try:
+                rest = rest[os.write(pipe, rest) :]
+            except BlockingIOError:
+                _wait_writable(pipe, feed)
+            except ConnectionError:
+                return
+        feed.snapshot_bytes = position + len(data)
+
+
+def _wait_writable(connection: int, feed: Feed) -> None:
+    poll = select.poll()
+    poll.register(connection, select.POLLOUT)
+    feed.taken_slowly = True
+    poll.poll(POLL_MS)
+    feed.taken_slowly = False
+
+
 def write_to_socket(file: DataFile, size: int, connection: int, feed: Feed, crc32c: int | None) -> bool:
     """Write `file` to the non-blocking socket `connection`, verifying `crc32c` if given. Returns False if the
     connection is lost. Runs in a worker thread."""
-    poll = select.poll()
-    poll.register(connection, select.POLLOUT)
     position = compared = crc = 0
     data = b""  # the last piece that was read; it ends at `compared`
     while position < size and feed.is_open:
@@ -123,9 +169,7 @@ def write_to_socket(file: DataFile, size: int, connection: int, feed: Feed, crc3
             else:
                 sent = os.write(connection, memoryview(data)[position - compared :])
         except BlockingIOError:
-            feed.taken_slowly = True
-            poll.poll(POLL_MS)
-            feed.taken_slowly = False
+            _wait_writable(connection, feed)
             continue
         except ConnectionError:
             return False

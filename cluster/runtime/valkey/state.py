@@ -34,6 +34,7 @@ class EngineState:
       then skips the RDB's own checksum, which takes 40 % of a load, and writes dumps without one.
     * `modules`: the modules that the process has, or is about to load.
     * `installed_modules`: those from which `use_modules` chooses.
+    * `refused_writers`: the engine versions whose snapshots are converted. A node's engines share this set.
     * `keys`: if set, snapshots are encrypted and the engine writes no data to any disk.
     * `disk_reserve_bytes`: returns the disk space that a dump must leave free. Worker threads call it.
     """
@@ -58,6 +59,7 @@ class EngineState:
     crc32c_of: Callable[[str], int] | None = None
     parameters: Mapping[str, str] = field(default_factory=dict)  # as CONFIG SET takes them
     place: str = ""  # the node's details that functions can read (front/protocol/lua.py)
+    refused_writers: set[str] = field(default_factory=set)
     keys: FileKeys | None = None
     disk_reserve_bytes: Callable[[], int] | None = None
     memory: NodeMemory | None = None  # the source of `maxmemory` "auto"; None: "auto" means no limit

@@ -33,12 +33,12 @@ def rdb(body, before_keys=b""):
 def check(data, *, executable=None, binary=None, modules=(), offset=7):
     """Run a check to its end, and return the number of passes that it needed."""
     with closing(RdbCheck(binary or find_engine(None), modules, offset, executable=executable)) as checker:
-        for passes in (1, 2):
+        for passes in (1, 2, 3):
             for position in range(0, len(data), MB):
                 checker.feed(data[position : position + MB])
             if checker.finish():
                 return passes
-    raise AssertionError("it asks for a third pass")
+    raise AssertionError("it asks for a fourth pass")
 
 
 def large_set(megabytes):

@@ -1,8 +1,12 @@
 """A replica with wrong data is rebuilt before it leads, and a script cannot hide a flush."""
 
+from functools import partial
+from itertools import takewhile
+
 import pytest
 
 from azimuth.cluster import native
+from azimuth.cluster.engine.protocol import REJECTED
 from azimuth.cluster.sim.faults import swarm
 from azimuth.cluster.sim.faults.unlogged_changes import report_mismatch
 from azimuth.cluster.sim.kernel.config import PlannedFault, SimConfig, WorkloadConfig
@@ -68,6 +72,27 @@ def test_shard_serves_again_if_the_primary_dies_while_all_replicas_wait():
     )
     assert nodes_with("repair_abandoned", lines)
     assert any(SECOND < op.ended_us < 3 * SECOND and op.result.name == "OK" for op in outcome.history)
+
+
+@pytest.mark.parametrize("loses_leader", [False, True])
+def test_replicas_that_reject_a_write_serve_only_from_the_primary_s_snapshot(monkeypatch, loses_leader):
+    def reject(sim, machines, fault):
+        for machine in sim.machines_in_order:
+            if machine not in machines:
+                machine.process.after(0, partial(machine.node.inner.on_died, REJECTED))
+        return lambda: None
+
+    monkeypatch.setitem(swarm.FAULTS, "mismatch", (swarm.FAULTS["mismatch"][0], reject))
+    faults = [PlannedFault(500 * MS, "mismatch", 0.0, SECOND, ALL)]
+    faults += [PlannedFault(500 * MS, "lose_leader", 0.0, 20 * MS, 0.3)] * loses_leader
+    _, lines = run(*faults)
+    assert len(victims := nodes_with("write_rejected", lines)) == 2
+    for victim in victims:
+        own = [text for actor, text in lines if actor == victim]
+        since = own[["write_rejected" in text for text in own].index(True) :]
+        until_repaired = takewhile(lambda text: "snapshot_received" not in text, since)
+        assert not any("new=rebuilding" in text for text in until_repaired)
+    assert loses_leader or sorted(nodes_with("repair_finished", lines)) == sorted(victims)
 
 
 @pytest.mark.parametrize("amount", [0.0, 1.0], ids=["FLUSHDB", "FLUSHALL"])
