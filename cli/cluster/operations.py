@@ -375,12 +375,12 @@ def upgrade(
 
     Install the new version first. Replicas restart first. Each primary hands over before its turn. If the
     command is interrupted, run it again: it continues with the remaining nodes. A downgrade to an older
-    version or engine is refused.
+    version or engine is refused. A new engine is first tried on a snapshot of each shard.
 
     \b
     Examples:
         pip install . && azimuth upgrade       in a newer checkout
-        azimuth upgrade --engine /opt/valkey-9.2/bin/valkey-server
+        azimuth upgrade --engine /opt/valkey-9.1/bin/valkey-server
         azimuth upgrade --module /opt/modules/rejson.so
         azimuth upgrade --all       restart everything, one node at a time
         azimuth upgrade --restart 'ssh root@{host} systemctl restart azimuth-{node}'

@@ -14,6 +14,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 
 from azimuth.cluster.az.balance import better_place
+from azimuth.cluster.engine.protocol import REJECTED
 from azimuth.cluster.errors import ConfigError, LaunchError
 from azimuth.cluster.node.maintenance_claims import Claim
 from azimuth.cluster.operations.admin import Admin, ask
@@ -39,6 +40,7 @@ from azimuth.cluster.types import NodeId, ShardId
 STAND_S = 60.0  # timeout for the other nodes to apply what was committed
 SILENT_S = 60.0  # timeout for a node that does not answer, and is paused or does not run from this directory
 CATCH_UP_S = 600.0  # timeout without any progress
+CATCH_UP_DEATHS_MAX = 5  # of one engine; a new engine may die a few times until its node has suitable data
 # Clients reconnect to a lost node with growing backoff, up to 3.8 s in valkey-glide. Commands that are
 # redirected to the node during the backoff fail, so a restarted node does not become primary at once.
 RECONNECT_S = 4.0
@@ -211,15 +213,15 @@ def await_caught_up(
     """Wait until `nodes` have applied everything that was committed at the time of the call.
 
     Other nodes may be down. A node that another command has removed from its shard is not awaited. Raises
-    LaunchError if one of `nodes` exits, its shard has no majority, or progress stops. `started` has nodes
-    that ran from this directory earlier, so that an exit before the call is noticed too.
+    LaunchError if one of `nodes` exits, its engine keeps dying, its shard has no majority, or progress stops.
+    `started` has nodes that ran from this directory earlier, so that an exit before the call is noticed too.
     """
     topology, targets = platform.topology, dict[ShardId, int]()
     awaited = [node for node in topology.nodes if node.id in nodes]
     shards = {node.shard for node in awaited}
     members = [node.id for node in topology.nodes if node.shard in shards]
     started_here = {*platform.running(), *started}.intersection(nodes)
-    lag_most = 0
+    lag_most, earlier_deaths = 0, dict[NodeId, int]()
     silence = Deadline(SILENT_S * platform.clock.slowness(), clock=platform.clock)
     advice = "`azimuth status` says what is wrong"
     waiter = Waiter(
@@ -253,6 +255,9 @@ def await_caught_up(
         # Other nodes, and entries beyond the target, do not count: they advance whenever clients write.
         own = [answer for node, answer in answers.items() if node in late]
         for it in own:
+            deaths = it.engine_deaths_total
+            if deaths - earlier_deaths.setdefault(it.node, deaths) >= CATCH_UP_DEATHS_MAX:
+                raise engine_keeps_dying(it)
             stored = min(it.commit_offset, targets.get(it.shard, 0))
             waiter.deadline.extend_if_advanced(it.installing_bytes, f"{it.node} downloaded")
             waiter.deadline.extend_if_advanced(stored, f"{it.node} stored")
@@ -267,6 +272,16 @@ def await_caught_up(
             describe_states(late, answers),
             progress=Part(f"waiting for {goal}", lag_most - lag, lag_most) if lag_most else "",
         )
+
+
+def engine_keeps_dying(status: NodeStatus) -> LaunchError:
+    """Return the error for a node whose engine has died repeatedly while it caught up."""
+    problems = "; ".join(status.problems) or "its engine keeps crashing"
+    remedy = "Change the clients that send that write" if REJECTED in problems else "See its engine.log"
+    return LaunchError(
+        f"{status.node} cannot serve with {status.engine_version or 'its engine'}: {problems}. {remedy} and "
+        "repeat this command, or go back to the primary's engine with `azimuth upgrade --engine PATH`"
+    )
 
 
 def spread_primaries(platform: Platform, admin: Admin, on_progress: Progress) -> list[FailedOver]:

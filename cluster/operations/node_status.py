@@ -94,6 +94,7 @@ class NodeStatus:
     engine_pid: int  # 0 if none runs
     engine_trouble: str  # why the engine last died; empty while it runs
     engine_deaths: int  # since the engine last ran
+    engine_deaths_total: int  # since the node started
     engine_loaded_bytes: int | None  # of the snapshot that it is loading
     blocked: bool  # by a script
     has_mismatches: bool  # it is a primary, and the consistency check has found a replica that differs
@@ -182,6 +183,7 @@ class NodeStatus:
             engine_pid=reply.engine_pid,
             engine_trouble=reply.engine_trouble,
             engine_deaths=reply.engine_deaths,
+            engine_deaths_total=counters.get("engine_deaths", 0),
             engine_loaded_bytes=counters.get("engine_loaded_bytes"),
             has_mismatches=bool(counters.get("check_mismatches")),
             blocked=reply.blocked,
@@ -229,6 +231,11 @@ class NodeStatus:
     @property
     def is_replica(self) -> bool:
         return self.serving is ServingState.REPLICA
+
+    @property
+    def has_failed_engine(self) -> bool:
+        """Whether the node does not serve, and its engine has died since the node started."""
+        return self.engine_deaths_total > 0 and not self.is_serving
 
     @property
     def is_serving(self) -> bool:

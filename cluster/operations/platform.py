@@ -13,6 +13,7 @@ from functools import partial
 from typing import NamedTuple
 
 from azimuth.cluster.az.topology import NodeSpec, ShardSpec, Topology
+from azimuth.cluster.engine.protocol import REJECTED
 from azimuth.cluster.errors import ConfigError, LaunchError
 from azimuth.cluster.operations.admin import Admin
 from azimuth.cluster.operations.bootstrap import (
@@ -473,9 +474,13 @@ class Platform(ABC):
 
     def _check_engines(self, answers: Sequence[NodeStatus]) -> None:
         able = {it.shard for it in answers if not modules.missing(it.needed_modules, it.installed_modules)}
+        answering = {it.node for it in answers}
+        rejecting = {it.node for it in answers if it.engine_trouble.startswith(REJECTED)}
         for answer in sorted(answers, key=lambda answer: answer.node):
             members = {node.id for node in self.topology.shard(answer.shard).nodes}
-            if answer.shard not in able and members <= {it.node for it in answers} and answer.engine_trouble:
+            engines = {it.id for it in self.topology.shard(answer.shard).nodes if not it.journal_only}
+            is_stuck = engines <= rejecting or (answer.shard not in able and members <= answering)
+            if is_stuck and answer.engine_trouble:
                 raise LaunchError(f"the engine of node {answer.node} {answer.engine_trouble}")
             if answer.engine_deaths >= ENGINE_DEATHS_MAX:
                 deaths, problem = answer.engine_deaths, answer.engine_trouble

@@ -11,19 +11,25 @@ it (cluster/node/modules.py).
 
 Supervised nodes are restarted with the operator's own command, in the same order and with the same waits.
 
-There is no downgrade, because an older version may be unable to read newer logs and snapshots.
+A new engine may reject a logged write. Its node then takes the primary's snapshot (cluster/node/repairs.py),
+and the upgrade continues only once that engine keeps running.
+
+There is no downgrade, because an older version may be unable to read newer logs and snapshots. Only an engine
+that does not serve can be exchanged for the primary's again.
 """
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from azimuth.cluster.az.topology import NodeSpec
 from azimuth.cluster.errors import ConfigError, LaunchError
 from azimuth.cluster.node.maintenance_claims import read_claims
 from azimuth.cluster.operations.admin import Admin, ask, own_statuses
+from azimuth.cluster.operations.cluster_status import primaries_by_shard
 from azimuth.cluster.operations.drain import (
     await_caught_up,
     await_clients,
+    engine_keeps_dying,
     spread_primaries,
 )
 from azimuth.cluster.operations.failover import FailedOver, check_has_successor
@@ -46,6 +52,8 @@ from azimuth.cluster.types import NodeId
 
 RESTART_S = 120.0  # from the end of the operator's command until the node answers
 SUPERVISED_ANSWER_S = 5.0  # a supervised node that is silent for longer counts as stopped
+STABLE_S = 5.0  # an engine that has died must run this long before the next node restarts
+STABLE_ATTEMPTS = 3
 
 # Asks a supervisor to restart a node, and returns the command that it has used, for messages.
 Restart = Callable[[NodeSpec], str]
@@ -82,6 +90,23 @@ def check_can_upgrade(
         check_none_removed(reported_requirements(answers.values()), wanted.modules)
 
 
+def trial_sources(
+    answers: Collection[NodeStatus], wanted: Upgraded, *, is_other_file: bool
+) -> list[NodeStatus]:
+    """Return the nodes on whose snapshots the `wanted` engine can be tried, or none if the engine and the
+    modules stay the same. `is_other_file` means that the nodes do not run the executable of that engine.
+
+    An executable may have been replaced in place. A node would then make the snapshot with the new engine,
+    and one of the previous release would leave out the writes which that engine rejects.
+    """
+    return [
+        it
+        for it in answers
+        if it.is_primary or it.is_replica
+        if is_other_file or (it.version == wanted.version and is_old(it, wanted))
+    ]
+
+
 def upgrade_nodes(
     platform: Platform,
     done: Upgraded,
@@ -116,6 +141,9 @@ def upgrade_nodes(
             save_engine()
         if started := _start_stopped(platform, admin, silent, on_progress, restart):
             _check_restarted(platform, admin, started, done, on_progress, restart)
+        # An earlier run may have stopped at one of these.
+        if failed := [node for node, it in answers.items() if it.has_failed_engine and node not in due]:
+            _await_stable(platform, admin, failed, on_progress)
         running = [node for node in silent if node not in started]
         restart_each(platform, admin, [*running, *due], done, on_progress, restart)
         platform.note_begun(UPGRADE, {})
@@ -186,14 +214,17 @@ def restart_each(
 
 def _observe(platform: Platform, admin: Admin, outdated: Sequence[NodeId]) -> list[RestartState]:
     """Return the `outdated` nodes as one group, beginning with those that do not answer or are claimed, which
-    may be stopping. All count as running and ready, because each restart waits for its node to catch up, and
-    `prepare_restart` checks the rest."""
+    may be stopping, and those whose engine has failed. All count as running and ready, because each restart
+    waits for its node to catch up, and `prepare_restart` checks the rest."""
     answers = ask(platform.topology, admin, outdated)
     primaries = {node for node, it in answers.items() if it.is_primary}
     claimed = {claim.node for it in answers.values() for claim in read_claims(it.unfinished)}
+    failed = {node for node, it in answers.items() if it.has_failed_engine}
     return [
         RestartState(platform.node(node), is_outdated=True, is_running=True, is_primary=node in primaries)
-        for node in sorted(outdated, key=lambda node: (node in answers, node not in claimed))
+        for node in sorted(
+            outdated, key=lambda node: (node in answers, node not in claimed, node not in failed)
+        )
     ]
 
 
@@ -215,7 +246,7 @@ def _check_restarted(
     lacks a module or has the wrong version."""
     for node, reason in lacking_modules(platform, nodes).items():
         raise LaunchError(f"{node} came back, but {reason}")
-    await_caught_up(platform, admin, nodes, on_progress)
+    _await_stable(platform, admin, nodes, on_progress)
     for node, answer in admin.statuses(nodes).items() if restart else ():
         if _has_other_modules(answer, done):
             raise LaunchError(
@@ -229,6 +260,22 @@ def _check_restarted(
                 f"{platform.node(node).host}, and run the command again"
             )
     done.restarted += nodes
+
+
+def _await_stable(platform: Platform, admin: Admin, nodes: Sequence[NodeId], on_progress: Progress) -> None:
+    """Wait until `nodes` have caught up, and their engines have stopped dying. Raises LaunchError otherwise,
+    for example while clients keep sending a command that a new engine rejects."""
+    deaths = dict[NodeId, int]()
+    for attempts_left in reversed(range(STABLE_ATTEMPTS)):
+        await_caught_up(platform, admin, nodes, on_progress)
+        answers = ask(platform.topology, admin, nodes).values()
+        if not (died := [it for it in answers if it.engine_deaths_total > deaths.get(it.node, 0)]):
+            return
+        if not attempts_left:
+            raise engine_keeps_dying(died[0])
+        deaths |= {it.node: it.engine_deaths_total for it in died}
+        on_progress(f"checking that the engine of {died[0].node} keeps running")
+        platform.clock.sleep(STABLE_S)
 
 
 def _restart_by(restart: Restart, platform: Platform, admin: Admin, node: NodeId) -> None:
@@ -259,18 +306,21 @@ def _has_other_modules(answer: NodeStatus, wanted: Upgraded) -> bool:
     return wanted.modules is not None and answer.installed_modules != wanted.modules
 
 
-def check_no_step_back(answers: Iterable[NodeStatus], version: str, engine: str) -> None:
+def check_no_step_back(answers: Collection[NodeStatus], version: str, engine: str) -> None:
     """Raise ConfigError if installing Azimuth `version` and the engine version `engine` would be a downgrade.
 
     It is a downgrade if a node runs a newer Azimuth, or if the new engine cannot replay the writes of a
-    node's current engine.
+    node's current engine. A failed engine has written nothing that its shard's primary has not applied.
     """
+    primaries = primaries_by_shard(answers)
     for answer in answers:
         if parse_release(answer.version) > parse_release(version):
             raise ConfigError(
                 f"{answer.node} runs version {answer.version}, and {version} is installed here: an older "
                 "version may not read its log (restore a snapshot into a new cluster instead)"
             )
+        if answer.has_failed_engine and answer.shard in primaries:
+            continue
         if not can_apply(major_minor_of(engine), major_minor_of(answer.engine_version)):
             raise ConfigError(
                 f"{answer.node} runs {answer.engine_version}, and {engine} could not apply what that has "

@@ -13,6 +13,8 @@ from tests.support.sleep_clock import SleepClock
 from tests.support.statuses import node_status
 from tests.support.topologies import make_topology
 
+NEW = "Valkey 9.1.2"
+
 
 def node(version: str, engine: str) -> NodeStatus:
     return node_status(node="0001-002", version=version, engine_version=engine)
@@ -38,6 +40,43 @@ def test_downgrade_is_refused_with_the_reason() -> None:
         check_no_step_back([node("0.2.0", ""), node("0.10.0", "")], "0.2.0", "Valkey 9.1.2")
     with pytest.raises(ConfigError, match=r"Valkey 9\.1\.2, and Valkey 9\.0\.4 could not apply"):
         check_no_step_back([node("0.2.0", "Valkey 9.1.2")], "0.2.0", "Valkey 9.0.4")
+
+
+def test_only_a_failed_engine_beside_an_older_primary_may_go_back() -> None:
+    def member(name, engine, serving, deaths=0):
+        counters = {"engine_deaths": deaths}
+        return node_status(
+            node=name, version="0.2.0", engine_version=engine, serving=serving, counters=counters
+        )
+
+    primary, failed = member("0001-001", "Valkey 9.0.3", "primary"), member("0001-002", NEW, "booting", 3)
+    check_no_step_back([primary, failed], "0.2.0", "Valkey 9.0.3")
+    for answers in (
+        [failed],
+        [primary, member("0001-002", NEW, "replica", 3)],
+        [primary, member("0001-002", NEW, "rebuilding")],
+        [member("0001-001", NEW, "primary"), failed],
+    ):
+        with pytest.raises(ConfigError, match="could not apply"):
+            check_no_step_back(answers, "0.2.0", "Valkey 9.0.3")
+
+
+@pytest.mark.parametrize(
+    ("version", "engine", "is_other_file", "is_tried"),
+    [
+        ("0.2.0", NEW, False, False),
+        ("0.2.0", NEW, True, True),
+        ("0.2.0", "Valkey 9.0.3", False, True),
+        ("0.1.0", "Valkey 9.0.3", True, True),
+        ("0.1.0", "Valkey 9.0.3", False, False),  # it would replay its log on the replaced executable
+    ],
+)
+def test_which_nodes_send_a_snapshot_for_the_trial(version, engine, is_other_file, is_tried) -> None:
+    answers = [
+        node_status(version=version, engine_version=engine, serving=it) for it in ("replica", "booting")
+    ]
+    sources = upgrade.trial_sources(answers, Upgraded("0.2.0", NEW), is_other_file=is_other_file)
+    assert sources == answers[:is_tried]
 
 
 def test_status_names_the_commands_that_finish_an_upgrade_and_a_key_rotation():

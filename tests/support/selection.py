@@ -46,7 +46,11 @@ SUITES = (
 )
 OPERATIONS_TESTS = "tests/live/test_operations_chaos.py"
 SANITIZER_TESTS = "tests/native/test_sanitizers.py"
-UPGRADE_TESTS = ("tests/e2e/test_upgrade_from_release.py", "tests/e2e/test_plain_upgrade.py")
+UPGRADE_TESTS = (
+    "tests/e2e/test_upgrade_from_release.py",
+    "tests/e2e/test_plain_upgrade.py",
+    "tests/e2e/test_engine_upgrade.py",
+)
 ENDURANCE_TESTS = "tests/e2e/test_endurance.py"
 # The files whose tests on real nodes have a suite of their own.
 SUITE_OF_FILE = {

@@ -10,10 +10,17 @@ from azimuth import __version__
 from azimuth.cluster.az.topology import NodeSpec
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.modules import with_added_modules
+from azimuth.cluster.control.operations.engine_trial import try_on_data
 from azimuth.cluster.errors import ConfigError, LaunchError
 from azimuth.cluster.operations.admin import ask
 from azimuth.cluster.operations.progress import Progress
-from azimuth.cluster.operations.upgrade import Upgraded, check_can_restart, check_can_upgrade, upgrade_nodes
+from azimuth.cluster.operations.upgrade import (
+    Upgraded,
+    check_can_restart,
+    check_can_upgrade,
+    trial_sources,
+    upgrade_nodes,
+)
 from azimuth.cluster.system.valkey.binary import check_engine, find_engine
 from azimuth.cluster.system.valkey.modules import find_modules, locate_modules, versions_of
 from azimuth.cluster.system.valkey.trial import try_engine
@@ -45,13 +52,18 @@ def upgrade(
         done = Upgraded(__version__, check_engine(path))
         check_can_upgrade(launcher, answers, done, restart_node)  # before the slower trial of the engine
         texts = with_added_modules(launcher, path, modules)
-        if restart and not all(it.path.exists() for it in locate_modules(texts, launcher.directory)):
-            try_engine(path)
-        else:
-            done.modules = versions_of(try_engine(path, modules=find_modules(texts, launcher.directory)))
         config = replace(launcher.config, modules=texts)
         if engine is not None:
             config = replace(config, engine_path=str(path))
+        if restart and not all(it.path.exists() for it in locate_modules(texts, launcher.directory)):
+            try_engine(path)
+        else:
+            files = find_modules(texts, launcher.directory)
+            done.modules = versions_of(try_engine(path, modules=files))
+            is_other_file = config.engine_path != launcher.config.engine_path
+            sources = trial_sources(answers.values(), done, is_other_file=is_other_file)
+            with launcher.admin() as admin:
+                try_on_data(admin, sources, path, files, on_progress)
         save_engine = None if config == launcher.config else partial(launcher.change, config)
         upgrade_nodes(
             launcher, done, on_progress, all_nodes=all_nodes, restart=restart_node, save_engine=save_engine
