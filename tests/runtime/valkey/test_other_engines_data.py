@@ -170,7 +170,7 @@ def test_file_in_another_engine_s_form_passes_the_check(tmp_path, has_checker):
 def test_archive_s_replay_stops_only_at_a_rejected_write(tmp_path, is_rejected):
     effects = pack("BF.RESERVE", "full", "0.01", 1, "NONSCALING") + pack("BF.MADD", "full", *range(9))
     effects += BAD_WRITES["ZADD"] * is_rejected
-    base = SimpleNamespace(offset=0, engine_version="Valkey 9.0.3")
+    base = SimpleNamespace(offset=0, size=0)
     source = SimpleNamespace(base=base, base_file=list, effects=lambda: [effects])
     empty = DataFile(tmp_path / "none.rdb")
     with loaded(Path(valkey_binary()), empty, "nothing", modules=find_modules([BLOOM])) as scratch:

@@ -86,7 +86,8 @@ def test_replicas_that_reject_a_write_serve_only_from_the_primary_s_snapshot(mon
     faults = [PlannedFault(500 * MS, "mismatch", 0.0, SECOND, ALL)]
     faults += [PlannedFault(500 * MS, "lose_leader", 0.0, 20 * MS, 0.3)] * loses_leader
     _, lines = run(*faults)
-    assert len(victims := nodes_with("write_rejected", lines)) == 2
+    victims = nodes_with("write_rejected", lines)
+    assert len(victims) == 2
     for victim in victims:
         own = [text for actor, text in lines if actor == victim]
         since = own[["write_rejected" in text for text in own].index(True) :]
