@@ -51,7 +51,10 @@ def capture_profile(config: ClusterConfig, admin: AsksProfile, keys: FileKeys | 
         statuses = admin.statuses([node.id for node in config.topology.nodes], ANSWER_S)
         primaries = [it.id for it in first.nodes if it.id in statuses and statuses[it.id].confirmed]
         for node, reply in admin.settings(primaries, ANSWER_S).items():
-            access = acl.decode(admin.access(node).record)
+            try:
+                access = acl.decode(admin.access(node).record)
+            except Unreachable:  # the next primary is asked
+                continue
             profile = profile_from(config, access, decode_record(reply.record).values)
             is_upgraded = all(
                 parse_release(it.version) >= parse_release(__version__) for it in statuses.values()

@@ -41,6 +41,7 @@ def snapshot(monkeypatch):
     found = SimpleNamespace(
         name="last", cluster_name="shop", cluster_id="id-20000", created_ms=now_ms(), size=1, pieces=[1]
     )
+    found.key = found.profile = None  # as in a snapshot without users
     monkeypatch.setattr(details, "load_set", lambda store, name: found)
     monkeypatch.setattr(details, "list_sets", lambda store: SimpleNamespace(sets=[found], damaged={}))
     return found
@@ -117,7 +118,7 @@ def test_login_is_not_lost_because_the_record_is_old_or_the_source_was_opened(
 
     idle_service.adopt(lay(idle_service.root / "shop"))
     assert not source_with(Access()).may_lose_login(snapshot)
-    later = SimpleNamespace(created_ms=now_ms() + 1000)
+    later = SimpleNamespace(created_ms=now_ms() + 1000, profile=None)
     assert source_settings.recorded(idle_service, snapshot.cluster_id).may_lose_login(later)
     protected = change(Access(), "user create", {"name": "app", "rules": "+@all", "passwords": ["a" * 64]})
     assert source_with(protected).access == protected

@@ -30,6 +30,7 @@ MARK = b"a marked value"
 @pytest.fixture
 def provider(tmp_path: Path) -> str:
     path = tmp_path / "master" / "one.keys"
+    path.parent.mkdir()
     FileProvider(path).create()
     return f"file:{path}"
 
@@ -68,7 +69,7 @@ def shown(data: Path) -> list[str]:
 
 
 def test_a_key_file_is_private_and_keeps_older_keys(tmp_path: Path) -> None:
-    path = tmp_path / "somewhere" / "a.keys"
+    path = tmp_path / "a.keys"
     keys = FileProvider(path)
     keys.create()
     assert stat.S_IMODE(path.stat().st_mode) == 0o600
