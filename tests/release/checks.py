@@ -60,7 +60,7 @@ def release_checks(version: str, commit: str) -> list[Check]:
         Check("fuzz", 4, [sys.executable, "-m", "tests.fuzz", "--seconds=20", f"--seed={seed}"]),
         tests("without-c", 3, WITHOUT_C, *IN_PARALLEL, "-m", "story"),
         tests("properties", 3, ("env", "AZIMUTH_EXAMPLES=30"), *IN_PARALLEL, *properties),
-        tests("upgrade", 8, WITH_VALKEY, "-n", "2", "--suite=upgrade", *UPGRADE_TESTS),
+        tests("upgrade", 5, WITH_VALKEY, "-n", "2", "--suite=upgrade", *UPGRADE_TESTS),
         tests("sanitizers", 6, (), "-n", "2", "--suite=sanitizers", SANITIZER_TESTS),
         Check("seeds", 12, [AZIMUTH, "sim", "sweep", "--keep-going", "--seeds", seeds]),
         tests("long-tests", 20, (), *IN_PARALLEL, "--suite=long"),
