@@ -292,6 +292,8 @@ class SettlementCheck:
             stated = self._stated.get((node, address), ()) if code == "REFUSED" else ()
             since_us = min([op.began_us, *(at_us - IN_TRANSIT_US_MAX for at_us, _ in stated)])
             limits = _LIMITS_BY_ERROR.get(code, _WAITING)
+            if self._applied_us.get((node, address, Excuse.LIMIT_NO_PRIMARY)) == self.sim.world.now:
+                limits += (Excuse.LIMIT_NO_PRIMARY,)  # REFUSED replaces LOADING behind a write in doubt
             if code == "CLUSTERDOWN" and node == ROUTER and not self._may_lack_primary(address, op, pipeline):
                 limits = ()
             if not self._maybe_excuse(node, address, op, since_us, (*_NOT_FORWARDING, *limits)):
