@@ -63,6 +63,10 @@ class Excuse(Enum):
         "reference/gray-failures.md#what-is-not-detected",
         "A fault between clients and nodes causes no failover, so these links are healed in all zones.",
     )
+    WRONG_CLOCK_OF_ENGINE = (
+        "operate/gray-failures.md#clock-skew",
+        "A shard waits if only a member without an engine has the better clock, so its clocks are corrected.",
+    )
     CORRUPT_NODE = (
         "operate/recovery.md#exit-codes-of-a-node",
         "A node with a damaged log and too few voters to recover from waits for an operator.",

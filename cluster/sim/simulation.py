@@ -300,6 +300,8 @@ class Simulation(OperatedCluster):
             machine.engine_slow_us = 0
             if machine.process is not None:
                 machine.process.wake_engine()
+        for shard in sorted({it.shard for it in healed if it.spec.journal_only}):
+            Excuse.WRONG_CLOCK_OF_ENGINE.count(marks, self.faults.correct_wall_clocks(shard))
         self.acks_from = self.world.now
         began = self.world.now
         self.first_ack_after = {}

@@ -200,6 +200,7 @@ DIRECTED_RUNS = {
         *at("crash_engines", 470), duration_us=500 * MS, raft=scaled_timing(60), engine_boot_us=200 * MS
     ),
     Excuse.UNHEALED_ENGINE: directed(*at("engine_slow", 900, lasts_ms=1_000, amount=0.1)),
+    Excuse.WRONG_CLOCK_OF_ENGINE: directed(*at("wall_jump", 900, lasts_ms=5_000, amount=0.9), replicas=0),
     Excuse.UNHEALED_CLIENT_LINK: directed(*at("isolate", 900, lasts_ms=1_000, amount=0.1)),
     Excuse.SNAPSHOT_TRANSFER: left_behind(
         workloads=work("list", 3, 20.0, sizes=ValueSizes((3_000,), count_max=12)),

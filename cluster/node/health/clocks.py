@@ -106,7 +106,7 @@ class MemberClocks(Part):
         context = self._context
         if verdict is _Verdict.WRONG and context.replica.is_engine_promoted:
             self._discard_effects()
-        elif verdict is _Verdict.UNKNOWN and (now_us := context.host.now_us()) >= self._next_probe_us:
+        elif verdict is not _Verdict.RIGHT and (now_us := context.host.now_us()) >= self._next_probe_us:
             self._next_probe_us = now_us + context.settings.raft.heartbeat_ms * 1000
             self._send_probes()
         self._is_waiting = verdict is not _Verdict.RIGHT or self._must_restart_engine

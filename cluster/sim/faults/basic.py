@@ -35,6 +35,7 @@ class Faults:
     def __init__(self, sim: Environment, members: list[Machine]) -> None:
         self.sim = sim
         self._members = members  # changes as nodes come and go
+        self._wall_steps: list[tuple[list[Machine], Undo]] = []  # the machines are removed by the undo
 
     # -- processes -------------------------------------------------------------------------------------
 
@@ -378,14 +379,23 @@ class Faults:
         return nothing
 
     def jump_wall(self, machines: Sequence[Machine], by_us: int) -> Undo:
+        stepped = list(machines)
         for machine in machines:
             machine.clock.jump_wall(by_us)
 
         def back() -> None:
-            for machine in machines:
-                machine.clock.jump_wall(-by_us)
+            while stepped:
+                stepped.pop().clock.jump_wall(-by_us)
 
+        self._wall_steps.append((stepped, back))
         return back
+
+    def correct_wall_clocks(self, shard: ShardId) -> int:
+        """Undo the steps of wall clocks that include a member of `shard`. Returns their number."""
+        steps = [back for stepped, back in self._wall_steps if any(it.shard == shard for it in stepped)]
+        for back in steps:
+            back()
+        return len(steps)
 
     def drift_clock(self, machines: Sequence[Machine], percent: float) -> Undo:
         for machine in machines:
