@@ -8,9 +8,11 @@ import click
 
 from azimuth.cli.changes.options import key_filter_of, login_options, now_ms, parse_start, parse_until
 from azimuth.cli.changes.printing import print_for_terminal, print_lines, print_summary
+from azimuth.cli.changes.to_stream import append_to_stream, check_stream_options, stream_options
 from azimuth.cli.options import dir_option
 from azimuth.cli.snapshot.restore import read_login
 from azimuth.cluster.changes.commands.feed import Feed
+from azimuth.cluster.changes.commands.to_stream import StreamFeed, StreamOptions
 from azimuth.cluster.changes.reader import NOW, FeedGone
 from azimuth.cluster.control.local.launcher import Launcher
 
@@ -28,6 +30,7 @@ SUMMARY_MS: Final = 3_600_000
     "--summary", is_flag=True, help="Count the changes by minute and command; by default, of the last hour."
 )
 @click.option("--json", "as_json", is_flag=True, help="Print JSON lines also on a terminal.")
+@stream_options
 @login_options
 @dir_option
 def changes(
@@ -37,6 +40,11 @@ def changes(
     until_text: str | None,
     summary: bool,
     as_json: bool,
+    stream: str | None,
+    max_length: int,
+    max_memory_mb: int,
+    metrics_port: int | None,
+    metrics_host: str | None,
     user: str | None,
     password_file: Any,
     directory: Path,
@@ -54,17 +62,25 @@ def changes(
         azimuth changes --keys 'order:*'
         azimuth changes --key cart:42 --from 2027-01-05T10:00Z --until now
         azimuth changes --summary
+        azimuth changes --keys 'order:*' --to-stream orders
     """
+    check_stream_options(click.get_current_context())
     start = parse_start(start_text or "now")
     until = parse_until(until_text or "now") if until_text is not None or summary else None
     if isinstance(start, int) and isinstance(until, int) and until < start:
         raise click.UsageError("--until is before --from")
     if is_last_hour := summary and start_text is None:
         start = min(until if isinstance(until, int) else now_ms(), now_ms()) - SUMMARY_MS
-    elif start is NOW and isinstance(until, int) and until < now_ms():
+    elif start is NOW and stream is None and isinstance(until, int) and until < now_ms():
         raise click.UsageError("--until is in the past, so --from must name an earlier time")
     as_json, login = as_json or not sys.stdout.isatty(), read_login(user, password_file)
-    with Feed(Launcher(directory), login, key_filter_of(patterns, names), start) as feed:
+    launcher, key_filter = Launcher(directory), key_filter_of(patterns, names)
+    if stream is not None:
+        first = start if start_text else None
+        options = StreamOptions(stream, key_filter, first, until, max_length, max_memory_mb << 20)
+        append_to_stream(StreamFeed(launcher, login, options), metrics_host, metrics_port)
+        return
+    with Feed(launcher, login, key_filter, start) as feed:
         if summary:
             try:
                 print_summary(feed, feed.batches(until), as_json=as_json)

@@ -9,6 +9,7 @@ One reader outside the nodes merges the shards' logs. Read the files in this ord
 2. What comes out: events.py has a change, and tokens.py the position of a whole feed.
 3. How: decoder.py turns one shard's effects into changes, with the patterns of key_filter.py. merger.py
    orders the shards across slot moves. cuts.py finds a time, and reader.py chooses each shard's source.
+4. to_stream/ appends a feed to an ordinary stream, exactly once.
 
 These files are pure. commands/ connects them to real nodes and stores.
 

@@ -160,6 +160,25 @@ groups:
           summary: Shard {{ $labels.shard }} does not follow its source ({{ $labels.instance }})
           description: "`azimuth replication status` says why."
 
+      # These two need the figures of each `azimuth changes --to-stream --metrics-port`, under another job than "azimuth".
+      - alert: AzimuthChangesBehind
+        expr: min without (instance, pod) (azimuth_changes_lag_seconds) > 60
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: The stream {{ $labels.stream }} is {{ $value | humanizeDuration }} behind ({{ $labels.cluster_id }})
+          description: The reader's log names a consumer group that does not acknowledge. Otherwise give it fewer keys.
+
+      - alert: AzimuthChangesStopped
+        expr: |
+          max by (cluster_id, stream) (last_over_time(azimuth_changes_lag_seconds[1d]))
+            unless on (cluster_id, stream) azimuth_changes_lag_seconds
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: No reader appends to the stream {{ $labels.stream }} ({{ $labels.cluster_id }})
+          description: The reader's log says why. Start it before its position has left the logs and the archive.
+
       - alert: AzimuthCertificateEnds
         expr: >-
           azimuth_certificate_left_seconds < 14 * 86400

@@ -283,7 +283,9 @@ def test_each_alarm_fires_on_its_fault(
     expected = {
         f"Azimuth{name}"
         for name in re.findall(r"alert: Azimuth(\w+)", (MONITORING / "alerts.yml").read_text())
-    } - {*GRAY_ALARMS, "AzimuthMemoryFragmented"}  # test_several_clusters.py has the last one
+    } - {*GRAY_ALARMS}
+    # test_several_clusters.py has these.
+    expected -= {"AzimuthMemoryFragmented", "AzimuthChangesBehind", "AzimuthChangesStopped"}
 
     def fires(*names: str) -> None:
         alarms = {f"Azimuth{name}" for name in names}

@@ -23,7 +23,7 @@ from azimuth.cluster.front.commands.routes import Address
 from azimuth.cluster.front.native.path import NativePath
 from azimuth.cluster.router.host import RouterSettings, format_address
 from azimuth.cluster.router.poller import SEEDS_CHECK_US
-from azimuth.cluster.router.process.monitoring import MonitoringPort
+from azimuth.cluster.router.process.monitoring import monitoring_port
 from azimuth.cluster.router.router import Router
 from azimuth.cluster.router.status import RouterStatus
 from azimuth.cluster.runtime.memory.clients import (
@@ -278,7 +278,7 @@ async def _serve(
         if ports.monitoring is not None:
             bound = stack.enter_context(bind(*ports.monitoring))
             monitoring = ports.monitoring[0], bound.getsockname()[1]
-            stack.callback((await MonitoringPort(partial(_status, router, listeners)).start(bound)).close)
+            stack.callback((await monitoring_port(partial(_status, router, listeners)).start(bound)).close)
         probe = None if tls.authority else loop.create_task(_stop_if_tls(host, settings.seeds, stopped))
         while not router.has_contact:  # so that an open port means a usable router
             if (await asyncio.wait([stopped], timeout=POLL_S))[0]:

@@ -2,18 +2,14 @@
 the metrics."""
 
 from collections.abc import Callable, Iterator, Mapping
-from http import HTTPStatus
 from typing import Final
 
-from prometheus_client import CollectorRegistry, generate_latest
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
-from prometheus_client.registry import Collector
 
 from azimuth.cluster.router.status import RouterStatus
-from azimuth.cluster.runtime.net.http_port import HttpPort, Response
+from azimuth.cluster.runtime.net.monitoring_port import MonitoringPort
 
 _PREFIX: Final = "azimuth_router_"
-_METRICS_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
 
 
 def families(status: RouterStatus) -> Iterator[Metric]:
@@ -60,23 +56,6 @@ def _labelled[Key: str](
     return family
 
 
-class MonitoringPort(HttpPort, Collector):
-    """The HTTP server of a router, which reads the router's state for each request."""
-
-    def __init__(self, status: Callable[[], RouterStatus]) -> None:
-        super().__init__(self._answer)
-        self._status = status
-        self._registry = CollectorRegistry()
-        self._registry.register(self)
-
-    def collect(self) -> Iterator[Metric]:
-        return families(self._status())
-
-    async def _answer(self, path: bytes) -> Response:
-        if path == b"/metrics":
-            return Response(HTTPStatus.OK, generate_latest(self._registry), _METRICS_TYPE)
-        if path != b"/ready":
-            return Response(HTTPStatus.NOT_FOUND, b"a router answers /metrics and /ready\n")
-        if problem := self._status().problem:
-            return Response(HTTPStatus.SERVICE_UNAVAILABLE, f"{problem}\n".encode())
-        return Response(HTTPStatus.OK, b"ready\n")
+def monitoring_port(status: Callable[[], RouterStatus]) -> MonitoringPort:
+    """Return the HTTP server of a router, which reads the router's state for each request."""
+    return MonitoringPort(lambda: families(status()), lambda: status().problem)

@@ -75,6 +75,28 @@ def test_memory_alerts_ignore_a_full_cache_and_report_fragmentation(tmp_path: Pa
     check_rules(tests, tmp_path)
 
 
+@pytest.mark.skipif(not shutil.which("promtool"), reason="needs Debian's prometheus")
+@pytest.mark.process
+def test_a_stream_is_behind_or_stopped_only_if_all_its_readers_are(tmp_path: Path) -> None:
+    def firing(*readers: tuple[str, str], alerts: tuple[str, ...] = ()) -> dict:
+        lag = 'azimuth_changes_lag_seconds{{cluster_id="{}",stream="orders",instance="{}"}}'
+        series = [{"series": lag.format(name, n), "values": it} for n, (name, it) in enumerate(readers)]
+        test = case(cluster('cluster="b"') + series)
+        test["promql_expr_test"][0] |= {
+            "expr": 'count by (alertname, cluster_id) (ALERTS{alertstate="firing"})',
+            "exp_samples": [{"labels": f'{{alertname="{it}",cluster_id="b"}}', "value": 1} for it in alerts],
+        }
+        return test
+
+    behind, gone = "1+60x30", "1+0x5 stale"
+    tests = [
+        firing(("b", HEALTHY), ("b", behind), ("b", gone)),
+        firing(("a", HEALTHY), ("b", behind), ("b", behind), alerts=("AzimuthChangesBehind",)),
+        firing(("a", HEALTHY), ("b", gone), ("b", gone), alerts=("AzimuthChangesStopped",)),
+    ]
+    check_rules(tests, tmp_path)
+
+
 def check_rules(tests: list[dict], tmp_path: Path) -> None:
     (tmp_path / "test.yml").write_text(
         json.dumps({"rule_files": [str(MONITORING / "alerts.yml")], "tests": tests})
