@@ -40,9 +40,10 @@ def test_kubernetes_manifests_pass_strict_validation(tmp_path: Path, monkeypatch
 
 
 @pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="no systemd here")
-def test_systemd_unit_passes_verification(tmp_path: Path) -> None:
-    text = (DEPLOY / "systemd" / "azimuth.service").read_text()
-    unit = tmp_path / "azimuth.service"
+@pytest.mark.parametrize("name", ["azimuth.service", "azimuth-changes@.service"])
+def test_systemd_unit_passes_verification(name: str, tmp_path: Path) -> None:
+    text = (DEPLOY / "systemd" / name).read_text()
+    unit = tmp_path / name.replace("@", "@orders")
     unit.write_text(text.replace("/opt/azimuth/bin", str(TOOLS)))
     output = subprocess.run(["systemd-analyze", "verify", unit], capture_output=True, text=True)
     assert (output.returncode, output.stderr) == (0, "")

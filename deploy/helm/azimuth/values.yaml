@@ -117,6 +117,17 @@ sidecar:
   # primary, zone or zone-session. The last two need Kubernetes 1.35 (docs/reference/router.md).
   readFrom: primary
 
+# Change feeds into streams, by name (docs/use/changes.md). This one fills the stream azimuth:changes:{orders}:
+#   orders:
+#     keys: ["order:*"]     # Fixed. Default: all keys.
+#     replicas: 2           # One reader appends, and the others stand by. Default: 1.
+#     user: feed            # With passwordSecret. Default: the first user.
+#     passwordSecret: feed  # A Secret with the key `password`.
+#     maxLength: 1000000    # With maxMemoryMb, the limits of the stream.
+#     maxMemoryMb: 256
+#     resources: {}
+changes: {}
+
 exporter:
   enabled: true
   port: 9121

@@ -31,6 +31,7 @@ from tests.support.selection import needs_tool
 
 pytestmark = pytest.mark.process
 
+PASSWORD_FILE = "/var/run/azimuth/password"
 EVERYTHING = {
     "shards": 2,
     "zones": 5,
@@ -55,6 +56,10 @@ EVERYTHING = {
     "podAnnotations": {"a": "b: c"},
     "priorityClassName": "high",
     "sidecar": {"readFrom": "zone-session"},
+    "changes": {
+        "orders": {"keys": ["order:*", "-$(HOME) $$"], "replicas": 2, "maxLength": 20_000_000},
+        "all": {"user": "feed", "passwordSecret": "5678", "maxMemoryMb": 8},
+    },
 }
 
 
@@ -139,7 +144,7 @@ def test_each_shard_has_its_own_budget_and_zones_and_is_never_updated_by_kuberne
 def test_every_command_in_the_chart_is_valid(everything) -> None:
     containers = [pod["spec"]["containers"][0] for pod in pod_templates(everything)]
     for words in (it["args"] for it in containers):
-        command, rest = cli, list(words)
+        command, rest = cli, [word.replace(PASSWORD_FILE, __file__) for word in words]
         while hasattr(command, "commands"):
             command = command.commands[rest.pop(0)]
         command.make_context("azimuth", [*rest, "--values", "{}"] if words[0] == "kubernetes" else rest)
@@ -174,6 +179,50 @@ def test_sidecar_reaches_the_service_and_gets_the_same_zone_as_a_node(everything
 def test_sidecar_needs_no_zone_by_default(values) -> None:
     printed = printed_sidecar(**values)
     assert "AZIMUTH_ZONE" not in printed and "--read-from" not in printed
+
+
+@needs_helm
+def test_each_feed_gets_its_options_its_password_and_the_nodes_access_to_the_store(everything) -> None:
+    node = of_kind(everything, "StatefulSet")[0]["spec"]["template"]["spec"]
+    found = {}
+    for deployment in of_kind(everything, "Deployment"):
+        pod = deployment["spec"]["template"]["spec"]
+        (container,) = pod["containers"]
+        name, *words = (expand(word, {"HOME": "/root"}) for word in container["args"])
+        if name == "changes":
+            words = [word.replace(PASSWORD_FILE, __file__) for word in words]
+            with cli.get_command(None, name).make_context(name, words) as context:
+                options = context.params
+            secret = next(it["secret"] for it in pod["volumes"] if it["name"] == "password")["secretName"]
+            limits = options["max_length"], options["max_memory_mb"]
+            login = options["user"], secret
+            found[options["stream"]] = options["patterns"], limits, login, deployment["spec"]["replicas"]
+            # With --from, a restart would pass over a lost position.
+            assert (options["start_text"], options["metrics_host"]) == (None, "::")
+            assert pod["serviceAccountName"] == node["serviceAccountName"]
+            assert container["envFrom"] == node["containers"][0]["envFrom"]
+            assert {"name": "AWS_DEFAULT_REGION", "value": "eu"} in container["env"]
+    assert found == {
+        "orders": (("order:*", "-$(HOME) $$"), (20_000_000, 256), ("admin", "1234"), 2),
+        "all": ((), (1_000_000, 8), ("feed", "5678"), 1),
+    }
+
+
+@needs_helm
+@pytest.mark.parametrize("values", [{}, {"changes": None}], ids=["default", "earlier-release"])
+def test_no_feed_runs_by_default(values) -> None:
+    assert [it["metadata"]["name"] for it in of_kind(render(**values), "Deployment")] == ["db-exporter"]
+
+
+@needs_helm
+def test_feeds_are_scraped_under_a_job_of_their_own() -> None:
+    resources = render(exporter={"serviceMonitor": {"enabled": True}}, changes={"orders": {}})
+    (monitor,) = [it["spec"] for it in of_kind(resources, "ServiceMonitor") if "jobLabel" not in it["spec"]]
+    wanted = monitor["selector"]["matchLabels"].items()
+    (service,) = [it for it in of_kind(resources, "Service") if wanted <= it["metadata"]["labels"].items()]
+    selector = service["spec"]["selector"].items()
+    (pod,) = [it for it in pod_templates(resources) if selector <= it["metadata"]["labels"].items()]
+    assert pod["spec"]["containers"][0]["ports"][0]["name"] == service["spec"]["ports"][0]["targetPort"]
 
 
 @needs_helm
@@ -227,6 +276,8 @@ def test_service_monitor_selects_the_exporter() -> None:
         ({"shards": 0}, "shards"),
         ({"zones": 2}, "zones"),
         ({"sidecar": {"readFrom": "replica"}}, "zone-session"),
+        ({"changes": {"Orders": {}}}, "Orders"),
+        ({"changes": {"orders": {"user": "feed"}}}, "passwordSecret"),
         ({"shards": 2, "plain": True}, "plain needs shards=1"),
         ({"tls": {"existingSecret": "own"}}, "needs clusterId"),
         ({"tls": {"issuerRef": {"kind": "Issuer"}}}, "needs the name"),

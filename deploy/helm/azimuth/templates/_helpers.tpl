@@ -71,6 +71,33 @@ securityContext:
 - {name: tmp, mountPath: /tmp}
 {{- end }}
 
+{{/* The end of a container's `env`, and its `envFrom`, for access to the store and the master key. */}}
+{{- define "azimuth.storeEnvironment" -}}
+  {{- with .Values.snapshots.region }}
+  - {name: AWS_DEFAULT_REGION, value: {{ quote . }}}
+  {{- end }}
+  {{- with .Values.snapshots.endpointUrl }}
+  - {name: AWS_ENDPOINT_URL_S3, value: {{ quote . }}}
+  {{- end }}
+  {{- range .Values.extraEnv }}
+  - {{ toJson . }}
+  {{- end }}
+{{- with .Values.snapshots.credentialsSecret }}
+envFrom:
+  - secretRef:
+      name: {{ quote . }}
+{{- end }}
+{{- end }}
+
+{{/* The tolerations of a pod without a volume, which leaves a lost zone after 30 seconds instead of five minutes. */}}
+{{- define "azimuth.quickTolerations" -}}
+- {key: node.kubernetes.io/unreachable, operator: Exists, effect: NoExecute, tolerationSeconds: 30}
+- {key: node.kubernetes.io/not-ready, operator: Exists, effect: NoExecute, tolerationSeconds: 30}
+{{- range .Values.tolerations }}
+- {{ toJson . }}
+{{- end }}
+{{- end }}
+
 {{/* The pod of a Job that runs `azimuth kubernetes`. Takes (list ROOT COMPONENT ARGUMENTS). */}}
 {{- define "azimuth.jobPod" -}}
 {{- $root := index . 0 }}

@@ -18,13 +18,8 @@ spec:
     spec:
       automountServiceAccountToken: false
       {{- include "azimuth.podDefaults" . | nindent 6 }}
-      # Leave a lost zone after 30 seconds instead of five minutes: that is when the metrics are needed.
       tolerations:
-        - {key: node.kubernetes.io/unreachable, operator: Exists, effect: NoExecute, tolerationSeconds: 30}
-        - {key: node.kubernetes.io/not-ready, operator: Exists, effect: NoExecute, tolerationSeconds: 30}
-        {{- range .Values.tolerations }}
-        - {{ toJson . }}
-        {{- end }}
+        {{- include "azimuth.quickTolerations" . | nindent 8 }}
       containers:
         - name: exporter
           {{- include "azimuth.containerDefaults" . | nindent 10 }}

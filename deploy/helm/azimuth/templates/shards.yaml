@@ -60,20 +60,7 @@ spec:
             # The zones of cluster.toml only number the pods, so routers need the real one.
             - name: AZIMUTH_NODE_ZONE
               valueFrom: {{ include "azimuth.podZone" . }}
-            {{- with .Values.snapshots.region }}
-            - {name: AWS_DEFAULT_REGION, value: {{ quote . }}}
-            {{- end }}
-            {{- with .Values.snapshots.endpointUrl }}
-            - {name: AWS_ENDPOINT_URL_S3, value: {{ quote . }}}
-            {{- end }}
-            {{- range .Values.extraEnv }}
-            - {{ toJson . }}
-            {{- end }}
-          {{- with .Values.snapshots.credentialsSecret }}
-          envFrom:
-            - secretRef:
-                name: {{ quote . }}
-          {{- end }}
+          {{- include "azimuth.storeEnvironment" . | nindent 10 }}
           ports:
             - {name: redis, containerPort: {{ .Values.port }}}
             - {name: peers, containerPort: {{ add .Values.port 10000 }}}
