@@ -127,6 +127,8 @@ def bench(
     encryption     P11  SET with and without encryption at rest
     tls            P12  SET with and without TLS
     following           writes of a stock Valkey that `azimuth replication` keeps up with
+    changes             rates, delay and memory of `azimuth changes`, and its cost for writers
+    history             one key's changes from an archive of a quarter of --data-mb
     archiving           SET with and without the log archive of --archive-days
 
     \b

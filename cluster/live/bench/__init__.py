@@ -20,6 +20,7 @@ Rules (docs/reference/performance.md has the reasons):
     quiet_client  the latency of one client beside new connections, large values or messages
     sustained     a minute of writes to a full data set, and the peak memory
     failover, scaling, recovery    write gaps; idle cost; restart and catch-up
+    changes       the change feed, and a key's history
     targets       the interface of a system under load; see `azimuth`, `baselines` and `etcd`
     generator     the load generator and its launcher. Its parts are `load`, `workloads`, `connections`,
                   `load_loop`, `meter` and `latencies`

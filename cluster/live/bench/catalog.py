@@ -21,6 +21,7 @@ from azimuth.cluster.live.bench.applications import (
 )
 from azimuth.cluster.live.bench.archiving import measure_archiving
 from azimuth.cluster.live.bench.azimuth import our_cluster
+from azimuth.cluster.live.bench.changes import measure_changes, measure_history
 from azimuth.cluster.live.bench.errors import BenchError
 from azimuth.cluster.live.bench.failover import p6_failover
 from azimuth.cluster.live.bench.jobs import LIBRARIES
@@ -118,6 +119,8 @@ MEASURES: dict[str, Measure] = {
     "encryption": Measure(p11_encrypted_set, _rounds(2)),
     "tls": Measure(p12_set_with_tls, _rounds(2)),
     "archiving": Measure(measure_archiving, _rounds(2)),
+    "changes": Measure(measure_changes, lambda settings: 5 + settings.rounds * (15 + 8 * settings.seconds)),
+    "history": Measure(measure_history, lambda settings: 20 + settings.data_mb * 0.04),
     "following": Measure(measure_following, _rounds(2)),
     "resharding": Measure(
         measure_resharding, lambda settings: 6 * settings.rounds * (12 + 3 * settings.seconds)
