@@ -155,6 +155,12 @@ class Reader:
         for shard in sorted(self._merger.decoders.keys() - cuts.keys()):  # it was added a moment ago
             if until is NOW and (cut := (yield from self._cuts.now(shard))):
                 cuts[shard] = cut
+        for shard in sorted(self._merger.decoders.keys() & cuts.keys()):
+            # An end in a new log may precede the position, and then no read would notice the loss.
+            position, (end, offset) = self._merger.decoders[shard].token().position, cuts[shard]
+            is_other = position.origin_id and end.origin_id not in (0, position.origin_id)
+            if offset <= position.offset and (is_other or (until is NOW and offset < position.offset)):
+                yield from self._fail(f"shard {shard}: it has lost all its disks, and has begun a new log")
         self._until, self._ends = until, {shard: cut.offset for shard, cut in cuts.items()}
 
     def _open(self, merger: Merger, shard: ShardId) -> Steps[None]:

@@ -195,6 +195,16 @@ def test_position_that_is_gone_is_an_error_with_the_earliest_time(logs, by_token
     assert texts(drain(logs.reader(gone.value.earliest_ms))) == ["SET {b} 2"]
 
 
+@pytest.mark.parametrize("origin_id", [7, 8])
+def test_new_log_that_ends_before_the_token_is_an_error(logs, origin_id):
+    logs[1].write("SET {b} 1")
+    reader = logs.reader(logs.reader().token())
+    logs[1].starts, logs[1].runs = [logs[1].starts[0]._replace(origin_id=origin_id)], []
+    reader.stop_at(NOW)
+    with pytest.raises(FeedGone, match="new log"):
+        drain(reader)
+
+
 def test_added_shard_whose_first_entries_are_gone_is_an_error(logs):
     reader = logs.reader()
     logs.add_shard()

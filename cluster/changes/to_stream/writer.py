@@ -77,6 +77,13 @@ class _Append(NamedTuple):
     ends_batch: bool
 
 
+def _ahead_of(
+    ahead: dict[ShardId, tuple[int, str]], read: Counter[ShardId]
+) -> dict[ShardId, tuple[int, str]]:
+    """Return a position's `ahead` for a later token, which follows the changes that `read` counts."""
+    return {shard: (count - read[shard], at) for shard, (count, at) in ahead.items() if count > read[shard]}
+
+
 class StreamWriter:
     """The state of one process that appends a feed to a stream."""
 
@@ -101,6 +108,7 @@ class StreamWriter:
         self._queue: list[_Entry] = []
         self._progress: Progress | None = None  # after the queue
         self._read: Counter[ShardId] = Counter()  # changes after the position's token
+        self._before_queue: tuple[Progress, Counter[ShardId]] | None = None  # `_progress` and `_read` there
         self._lacks_rest_of_unit = False  # of the stream's last entry
         self._append: _Append | None = None  # kept until its outcome is known
         self._check_at_ms = self._retry_at_ms = self._store_at_ms = self._store_at_bytes = 0
@@ -120,6 +128,8 @@ class StreamWriter:
         """Queue a batch, without the changes that an earlier writer has appended."""
         assert self.wants_changes
         assert self.position is not None or not changes, "a reader has a token before its first change"
+        if not self._queue and self._progress is not None:
+            self._before_queue = self._progress, self._read.copy()
         if self.position is not None and self.position.ahead:
             changes = [change for change in changes if self._count_and_is_new(change, self.position)]
         else:
@@ -157,7 +167,7 @@ class StreamWriter:
             self._stop_reading()
 
     def _stop_reading(self) -> None:
-        self.is_reading, self._progress, self._append = False, None, None
+        self.is_reading, self._progress, self._append, self._before_queue = False, None, None, None
         self._queue.clear()
         self._read.clear()
 
@@ -284,13 +294,14 @@ class StreamWriter:
         del entries[whole or count :]
         ahead = dict(position.ahead)
         if ends_batch := len(entries) == len(self._queue):
-            ahead = {
-                shard: (count - self._read[shard], place)
-                for shard, (count, place) in ahead.items()
-                if count > self._read[shard]
-            }
+            ahead = _ahead_of(ahead, self._read)
             position = position._replace(token=token, time_ms=time_ms, stored_ms=now_ms)
         else:
+            # From an older token, the next reader might also return an expiry that this one knew to be a
+            # repetition (merger.py). The numbers in `ahead` would then be wrong.
+            if self._before_queue is not None:
+                before, read = self._before_queue
+                ahead, position = _ahead_of(ahead, read), position._replace(token=before.token)
             for change, _ in entries:
                 ahead[change.shard] = (ahead.get(change.shard, (0, ""))[0] + 1, change.place)
         if entries:
@@ -319,6 +330,9 @@ class StreamWriter:
         self.appended += append.entries
         self.time_ms = max(self.time_ms, append.position.time_ms)
         del self._queue[: append.entries]
+        if self._before_queue is not None:
+            self._read -= self._before_queue[1]
+            self._before_queue = None
         if append.ends_batch:
             self._read.clear()
             self._store_at_ms = now_ms + TOKEN_AGE_MS_MAX

@@ -1,13 +1,16 @@
 """Computes the data that a snapshot file and the effects after it give, as a reference for checkers."""
 
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any, cast
+
+import hiredis
 
 from azimuth.cluster.engine.protocol import EngineEvents
 from azimuth.cluster.sim.model import snapshot as model_snapshot
 from azimuth.cluster.sim.model.engine import NEWER_VERSION, ModelEngine
 from azimuth.cluster.sim.model.keyspace import Keyspace
+from azimuth.cluster.sim.model.parser import pack
 from azimuth.cluster.types import Offset
 
 
@@ -57,6 +60,25 @@ class Replayer:
         data = Keyspace(lambda members, count: members[:count])
         model_snapshot.load(data, self._engine.snapshot(), newer=True)
         return list(model_snapshot.rows(data))
+
+
+class StandaloneEngine(Replayer):
+    """A model engine that is a primary without a node, and answers its clients at once."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._run(self._engine.promote)
+
+    def connect(self) -> Callable[[Sequence[Sequence[bytes]]], list[Any]]:
+        """Open a connection, and return a function that sends a pipeline on it and returns the replies."""
+        reader = hiredis.Reader()
+        lane = self._engine.open_lane(reader.feed, lambda: None)
+
+        def call(commands: Sequence[Sequence[bytes]]) -> list[Any]:
+            self._run(lambda: lane.write(b"".join(pack(list(words)) for words in commands)))
+            return [reader.gets() for _ in commands]
+
+        return call
 
 
 def replayed(file: bytes, effects: bytes) -> list[list[object]]:
