@@ -23,6 +23,7 @@ real processes cover those.
 | `subjects` | the systems under test: Azimuth and the systems it is compared with |
 | `client`, `replica_reader`, `impatient_consumer`, `early_reader`, `racing_clients` | clients |
 | `forwarder_checks` | clients that check what a router or a follower promises to one connection |
+| `changes` | the readers of the change feed, and their checker |
 | `faults` | faults, operator actions, and how a seed chooses them |
 | `migration` | live migrations: modelled sources, their links, the operator and the checker |
 | `scenario_run` | runs described by a file |

@@ -24,6 +24,10 @@ class DirectConnection:
         self._session = process.connect(self, address)
         self.send(LOGIN if process.sim.config.users else pack([b"PING"]))
 
+    @property
+    def is_open(self) -> bool:
+        return self._session is not None
+
     def send(self, data: bytes) -> None:
         if self._session is not None:
             self._session.receive(data)

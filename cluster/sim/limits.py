@@ -104,6 +104,13 @@ OPERATOR_LIMITS: Final[dict[str, tuple[int, ...]]] = {
     "shard.sequencer.PAUSE_US": (100_000,),
     "shard.sequencer.RESEND_US": (50_000,),
 }
+# The values for runs that read the change feed
+FEED_LIMITS: Final[dict[str, tuple[int, ...]]] = {
+    "changes.log_server.POLL_US": (20_000, 100_000),  # longer than the product's, to save time
+    "changes.log_server.TURN_BYTES": (400, 1 << 20),
+    "changes.decoder.PARSE_BYTES": (100, 1 << 20),
+    "changes.merger.EXPIRIES_MAX": (1, 1_000),
+}
 # Replay files keep the former names of these constants.
 _MOVED: Final = {
     "node.publication_queue.SENDS_PER_TURN_MAX": "node.messages.relay.SENDS_PER_TURN_MAX",

@@ -18,10 +18,11 @@ from azimuth.cluster.scenario.workloads.kinds import KINDS
 from azimuth.cluster.sim.faults import swarm
 from azimuth.cluster.sim.faults.phase_faults import PHASE_FAULTS
 from azimuth.cluster.sim.kernel.config import OPERATORS_MAX, SimConfig
-from azimuth.cluster.sim.limits import JOB_LIMITS, LIMITS, OPERATOR_LIMITS
+from azimuth.cluster.sim.limits import FEED_LIMITS, JOB_LIMITS, LIMITS, OPERATOR_LIMITS
 from azimuth.cluster.sim.operators import choices
 
 FORMAT: Final = 2
+_FURTHER_LIMITS = JOB_LIMITS | OPERATOR_LIMITS | FEED_LIMITS
 
 
 def dump(config: SimConfig, subject: str) -> str:
@@ -124,8 +125,8 @@ def _check(config: SimConfig, where: str) -> None:
         if command.delay_us < 0 or not (config.starts_empty and config.snapshot_bytes):
             raise ConfigError(f"{where}: commands need starts_empty, snapshot_bytes and no negative delay")
     for limit in config.limits:
-        if not (values := LIMITS.get(limit.name, ()) + (JOB_LIMITS | OPERATOR_LIMITS).get(limit.name, ())):
-            names = ", ".join(LIMITS | JOB_LIMITS | OPERATOR_LIMITS)
+        if not (values := LIMITS.get(limit.name, ()) + _FURTHER_LIMITS.get(limit.name, ())):
+            names = ", ".join(LIMITS | _FURTHER_LIMITS)
             raise ConfigError(f"{where}: no limit {shown(limit.name)}; there are {names}")
         if not min(values) <= limit.value <= max(values):
             raise ConfigError(f"{where}: {limit.name} must be from {min(values)} to {max(values)}")

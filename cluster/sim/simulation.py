@@ -32,6 +32,7 @@ from azimuth.cluster.scenario.workloads.history import DIVERGED, LIVENESS, Op, R
 from azimuth.cluster.scenario.workloads.kinds import LISTEN, make_workload
 from azimuth.cluster.scenario.workloads.users import ACCESS
 from azimuth.cluster.sim.archive.run import SimArchive
+from azimuth.cluster.sim.changes.run import SimFeed
 from azimuth.cluster.sim.client import Driver, Listener, SimClient
 from azimuth.cluster.sim.cluster import SimCluster
 from azimuth.cluster.sim.early_reader import EarlyReader
@@ -108,6 +109,7 @@ class Simulation(OperatedCluster):
         self._reference_clients: list[ReferenceClient] = []
         self._caches: list[CacheCheck] = []
         self.archive = SimArchive(self) if config.archive and self.is_azimuth else None
+        self.feed = SimFeed(self, self.archive, self.go) if config.feed and self.is_azimuth else None
         self._shards_settled = ForAll(lambda: self.shards, self._is_settled)
         has_operators = config.commands and self.is_azimuth
         self._random_operators = RandomOperators(self.operators, self.go) if has_operators else None
@@ -146,10 +148,14 @@ class Simulation(OperatedCluster):
             self._converge()
             if migration is not None:
                 migration.check()
+            if self.feed is not None:
+                self.feed.finish()
             if self.archive is not None:
                 self.archive.finish(self.go)
             if self._random_operators is not None:
                 self._check_shared_state_and_loss(self._random_operators)
+            if self.feed is not None:
+                self.feed.check_lost_logs()
         except Broken:
             pass
         finally:
@@ -240,6 +246,8 @@ class Simulation(OperatedCluster):
                 EarlyReader(self).start()
             if self.config.racing_clients:
                 RacingClients(self, self.router).start()
+            if self.feed is not None:
+                self.feed.start()
             self.followers = start_followers(self)
             self._caches = start_forwarder_checks(self, self.router)
             if self.router is not None:

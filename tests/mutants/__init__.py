@@ -30,6 +30,7 @@ SEEDS_FILE = "tests/mutants/seeds.json"  # relative to the repository
 REGRESSION_TEST = "tests/sim/test_regressions.py::test_regression["
 ARRIVAL_ORDER_TESTS = "tests/sim/test_arrival_order.py::"
 DATA_LOOP_TESTS = "tests/sim/test_data_loop.py::"
+FEED_TESTS = "tests/sim/test_change_feed.py::"
 MAINTENANCE_TESTS = "tests/sim/test_maintenance.py::"
 RARE_PATH_TESTS = "tests/sim/test_rare_paths.py::"
 ROUTER_TESTS = "tests/sim/test_routers.py::"
@@ -63,6 +64,7 @@ class Mutant:
                 REGRESSION_TEST,
                 ARRIVAL_ORDER_TESTS,
                 DATA_LOOP_TESTS,
+                FEED_TESTS,
                 MAINTENANCE_TESTS,
                 RARE_PATH_TESTS,
                 ROUTER_TESTS,

@@ -88,11 +88,12 @@ class ShardHistory:
         epoch, owner = record.ownership.since(slot) or (0, self.initial_owner(slot))
         return epoch if owner == self.shard else None
 
-    def data_until(self, offset: int) -> tuple[bytes, bytes]:
-        """Return the file of the last bulk load before `offset`, or b"", and the effects from there on."""
+    def data_until(self, offset: int, index: int = 0) -> tuple[bytes, bytes]:
+        """Return the file of the last bulk load before `offset` or up to the entry `index`, or b"", and the
+        effects from there on."""
         file, effects, start = b"", bytearray(), 0
         for entry in self.entries:
-            if start + len(effects) >= offset:
+            if start + len(effects) >= offset and entry.index > index:
                 break
             if entry.kind is EntryKind.EFFECTS:
                 effects += entry.payload[HEADER_BYTES:]

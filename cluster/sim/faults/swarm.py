@@ -11,6 +11,7 @@ from dataclasses import replace
 
 from azimuth.cluster.raft import RaftConfig
 from azimuth.cluster.sim.archive.run import draw_archive
+from azimuth.cluster.sim.changes.run import draw_feed
 from azimuth.cluster.sim.cluster import SimCluster
 from azimuth.cluster.sim.faults import (
     disk_calls,
@@ -50,8 +51,8 @@ KINDS = ("register", "list", "counter", "chain", "set", "transaction", "small", 
 def draw_config(seed: int) -> SimConfig:
     """Return the run configuration that `seed` generates."""
     if has_operators(seed):
-        return draw_operators(SimConfig(seed, native=is_native(seed)))
-    return draw_client_config(seed)
+        return draw_feed(draw_operators(SimConfig(seed, native=is_native(seed))))
+    return draw_feed(draw_client_config(seed))
 
 
 def draw_client_config(seed: int) -> SimConfig:

@@ -187,6 +187,7 @@ class SimConfig:
     fork_fault_percent: float = 0.0  # share of forks that come late, fail or write a damaged file
     has_replay_memory: bool = True  # a node that cannot fork may start a second engine
     archive: bool = False  # the nodes archive their logs (sim/archive/); needs snapshots
+    feed: bool = False  # consumers read the change feed (sim/changes/)
     chunk_bytes: int = 500  # chunk size of snapshot transfers
     restart_us: int = 200_000  # delay before the supervisor restarts a process that exited
     sources: int = 0  # the run begins with a migration from this many source shards (sim/migration/)
@@ -270,6 +271,7 @@ class SimConfig:
             "segment_bytes": self.segment_bytes,
             "snapshot_bytes": self.snapshot_bytes,
             **({"archive": True} if self.archive else {}),
+            **({"feed": True} if self.feed else {}),
             **({"uneven_timeouts": True} if self.uneven_timeouts else {}),
             **({"reference_load": asdict(self.reference_load)} if self.reference_load else {}),
             **({"limits": {limit.name: limit.value for limit in self.limits}} if self.limits else {}),

@@ -97,6 +97,17 @@ def load(db: keyspace.Keyspace, raw: bytes, *, newer: bool = False) -> None:
         raise EngineError(f"damaged: {error}") from None
 
 
+def stream_database(raw: bytes) -> int:
+    """Return the database that the replication stream had selected in the snapshot `raw`. Raises OSError if
+    that is damaged."""
+    db = keyspace.Keyspace(lambda members, count: members[:count])
+    try:
+        load(db, raw, newer=True)
+    except EngineError as error:
+        raise OSError(str(error)) from None
+    return db.database
+
+
 def value_of(kind: bytes, content: list[Any]) -> keyspace.Value:
     match kind:
         case b"string" | b"list":

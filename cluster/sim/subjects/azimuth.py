@@ -25,6 +25,7 @@ from azimuth.cluster.sim.machine.process_engine import SimEngine
 from azimuth.cluster.sim.machine.process_forks import SimForks
 from azimuth.cluster.sim.machine.stored_state import SimLayout
 from azimuth.cluster.sim.model.engine import ModelEngine
+from azimuth.cluster.sim.model.snapshot import stream_database
 from azimuth.cluster.sim.subjects import ClientSession, ClientTransport
 from azimuth.cluster.ticks import Ticks
 from azimuth.cluster.types import Index, NodeId, Offset, ShardId, Slot
@@ -89,7 +90,11 @@ class AzimuthNode:
 
         has_data_loop = config.uses_native_path and not spec.journal_only
         self.forks: SimForks | None = None
-        setup = process.snapshot_setup and replace(process.snapshot_setup, key_decoder=ModelKeyReader)
+        setup = process.snapshot_setup and replace(
+            process.snapshot_setup,
+            key_decoder=ModelKeyReader,
+            read_database=lambda file: stream_database(file.read(0, file.size())),
+        )
         if setup is not None and config.forks:
             self.forks = SimForks(process, serving_engine)
             setup = replace(setup, forks=self.forks)
