@@ -54,6 +54,7 @@ nav:
       - operate/recovery.md
       - operate/gray-failures.md
       - operate/point-in-time.md
+      - operate/undo.md
       - operate/lost-shard.md
       - operate/followers.md
       - operate/migrate.md

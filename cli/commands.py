@@ -50,6 +50,7 @@ PLACES: Final = {  # "module:attribute"; for a group, the last module that adds 
     "snapshot": "snapshot.commands:snapshot_group",
     "status": "cluster.lifecycle:status",
     "top": "monitoring.top:top",
+    "undo": "changes.undo:undo",
     "up": "cluster.lifecycle:up",
     "upgrade": "cluster.operations:upgrade",
     "user": "security.users:user_group",
@@ -96,6 +97,7 @@ SECTIONS: Final = {
     },
     "Follow and undo changes": {
         "changes": "Print each committed change once, from now or from an earlier time.",
+        "undo": "Give the keys that changed between two times their earlier values back, while clients work.",
     },
     "Secure": {
         "user": "Manage users, their passwords and their rights.",

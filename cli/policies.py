@@ -169,6 +169,7 @@ POLICIES: Final[Mapping[str, Policy]] = {
     "snapshot verify": Policy(OFFLINE, is_audited=False),
     "status": Policy(WORKS, is_audited=False),
     "top": Policy(WORKS, is_audited=False),
+    "undo": Policy(WORKS),
     "up": Policy(REFUSES, in_pod=_KUBERNETES_RUNS_NODES),
     "upgrade": Policy(
         WORKS,

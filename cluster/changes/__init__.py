@@ -10,6 +10,7 @@ One reader outside the nodes merges the shards' logs. Read the files in this ord
 3. How: decoder.py turns one shard's effects into changes, with the patterns of key_filter.py. merger.py
    orders the shards across slot moves. cuts.py finds a time, and reader.py chooses each shard's source.
 4. to_stream/ appends a feed to an ordinary stream, exactly once.
+5. Undo: changed_keys.py finds the keys to write back, and those to leave alone.
 
 These files are pure. commands/ connects them to real nodes and stores.
 

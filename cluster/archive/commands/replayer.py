@@ -1,4 +1,4 @@
-"""Replays a restore plan (archive/plan.py) in temporary engines, for a restore or for its rehearsal.
+"""Replays a restore plan (archive/plan.py) in temporary engines, for a restore, its rehearsal or an undo.
 
 The replays run one at a time, so memory is needed for one shard. The results are written to temporary files,
 encrypted with a key that is never stored. All shards get the functions of the first one, which orders all
@@ -6,7 +6,7 @@ changes to them.
 """
 
 import os
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -26,6 +26,7 @@ from azimuth.cluster.backups.commands.scratch_engine import Scratch, loaded
 from azimuth.cluster.backups.commands.verify import Verified, rehearse
 from azimuth.cluster.errors import AzimuthError
 from azimuth.cluster.operations.modules import check_has_modules
+from azimuth.cluster.shard.routing.slots import slots_in
 from azimuth.cluster.shard.snapshot.manifest import NO_DIGEST, Snapshot
 from azimuth.cluster.system.valkey.binary import EMPTY_RDB, check_engine
 from azimuth.cluster.system.valkey.modules import ModuleFile, versions_of
@@ -68,7 +69,7 @@ class Replayer:
         self._readers = {
             it: ReplayReader(catalog, it, keys, self._engine_version) for it in choice.plan.replays
         }
-        self.size = sum(it.base.size + replay.offset - it.base.offset for replay, it in self._readers.items())
+        self.size = self._size_of(self._readers)
         self._done_bytes = 0
         self._functions: bytes | None = None
 
@@ -89,6 +90,21 @@ class Replayer:
                 with self._replayed(replay, directory, 0, report) as (scratch, _):
                     count += sum(scratch.keys_of_databases().values())
         return count
+
+    def visit(
+        self, slots: set[int], read: Callable[[Scratch, ScratchData, set[int]], None], report: Report
+    ) -> None:
+        """Run only the replays that have some of `slots`. Call `read` with the engine of each, and with those
+        of the slots that it has."""
+        wanted = {it: found for it in self._readers if (found := slots & slots_in(it.slots))}
+        self.size = self._size_of(wanted)
+        with _temporary_directory() as directory:
+            for replay, found in wanted.items():
+                with self._replayed(replay, directory, 0, report) as (scratch, data):
+                    read(scratch, data, found)
+
+    def _size_of(self, replays: Iterable[Replay]) -> int:
+        return sum(it.offset + (base := self._readers[it].base).size - base.offset for it in replays)
 
     def rehearse(self, report: Report) -> list[Verified]:
         """Build the data files of a restore, and check that an engine loads each with the replayed data."""

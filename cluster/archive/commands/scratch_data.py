@@ -1,4 +1,4 @@
-"""Turns the replayed data in a temporary engine into the data file of a restore."""
+"""Turns the replayed data in a temporary engine into a restore's data file, or reads them for an undo."""
 
 import hashlib
 from collections.abc import Callable, Sequence
@@ -9,7 +9,7 @@ import google_crc32c
 
 from azimuth.cluster.az.topology import SlotRange
 from azimuth.cluster.backups.commands.data_files import DataFile
-from azimuth.cluster.backups.commands.restore.shard_link import ask_raw
+from azimuth.cluster.backups.commands.restore.shard_link import Words, ask_raw
 from azimuth.cluster.backups.commands.scratch_engine import Scratch
 from azimuth.cluster.errors import ConfigError, EngineError
 from azimuth.cluster.lua_files import load_lua
@@ -32,6 +32,7 @@ class ScratchData:
 
     def __init__(self, scratch: Scratch) -> None:
         self._scratch = scratch
+        self._pool_owner = scratch.client  # it would close all connections if `scratch` replaced it
         client = self._client = scratch.client.client()  # one connection, which keeps its state
         self.keeps_expired = bool(client.config_get("import-mode"))
         if self.keeps_expired:
@@ -71,6 +72,13 @@ class ScratchData:
                 if unwanted := [key for key, slot in pairs if slot not in slots or is_proof_key(key)]:
                     client.delete(*unwanted)
                 on_keys(min(done := done + SCAN_KEYS, sum(counts.values())), sum(counts.values()))
+
+    def ask(self, database: int, commands: Sequence[Words]) -> list[Any]:
+        """Run `commands` in `database`, and return their raw replies. Raises EngineError if one fails."""
+        _, *replies = ask_raw(self._client, [("SELECT", database), *commands])
+        if error := next((reply for reply in replies if isinstance(reply, Exception)), None):
+            raise EngineError(f"the temporary engine cannot read the archived data: {error}")
+        return replies
 
     def dump_functions(self) -> bytes:
         return bytes(self._client.execute_command("FUNCTION", "DUMP"))

@@ -39,7 +39,7 @@ class Feed:
         self._wait_until_s = float("-inf")
         self._logs = NodeLogs(launcher, login)
         try:
-            self._table = self._logs.command_table()
+            self.table = self._logs.command_table()
             self._archive = _archive_of(launcher)
             self.restart(start)
         except BaseException:
@@ -55,7 +55,7 @@ class Feed:
     def restart(self, start: Now | int | Token) -> None:
         """Replace `reader` with one that begins at `start`."""
         self._logs.forget_calls()
-        self.reader = Reader(self._cluster_id, self._logs, self._archive, self._table, self._filter, start)
+        self.reader = Reader(self._cluster_id, self._logs, self._archive, self.table, self._filter, start)
 
     def batches(self, until: Now | int | None = None) -> Iterator[list[Change]]:
         """Yield the reader's batches until it has finished. An empty one follows as soon as the start is

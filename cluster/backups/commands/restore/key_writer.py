@@ -21,9 +21,8 @@ from azimuth.cluster.backups.commands.restore import undo
 from azimuth.cluster.backups.commands.restore.batches import Batch
 from azimuth.cluster.backups.commands.restore.disk_space import DiskSpace
 from azimuth.cluster.backups.commands.restore.large_values import (
+    has_same_elements,
     is_written_as_payload,
-    read_original,
-    read_windows,
     write_commands,
 )
 from azimuth.cluster.backups.commands.restore.lost_replies import (
@@ -50,7 +49,6 @@ from azimuth.cluster.shard.routing.slots import key_slot
 from azimuth.cluster.slot_moves.operations.move_slots import known_owners
 from azimuth.cluster.system.valkey.modules import locate_modules
 from azimuth.cluster.types import SLOT_COUNT, ShardId, Slot, Subscribers
-from azimuth.cluster.value_types.comparison import Window
 
 STATUS_TIMEOUT_S: Final = 3.0
 IN_FLIGHT: Final = 4  # batches per shard
@@ -399,18 +397,7 @@ class Target:
             batch = Batch(self.owner(key), [key], [client.dump(key)], [], is_dumped=True)
             return not thread.submit(self._lacking, batch).result()
 
-        def is_same(window: Window) -> bool:
-            # Repeat while the original changes, which it does when hash fields expire.
-            commands, previous = [tuple(words) for words in window.commands], None
-            while (original := read_original(client, commands)) != previous:
-                replies = thread.submit(link.run, commands, raw=True).result()
-                restored = [None if isinstance(reply, Exception) else reply for reply in replies]
-                if not window.differs(original, restored, round(time.time() * 1000)):
-                    return True
-                previous = original
-            return False
-
-        return all(map(is_same, read_windows(client, key)))
+        return has_same_elements(client, key, lambda reads: thread.submit(link.run, reads, raw=True).result())
 
     def note_loaded(self, shard: ShardId, *, counts_from_file: bool) -> None:
         """Record that `shard` was restored from a whole data file.
@@ -558,9 +545,9 @@ def publish_command(name: bytes, key: bytes, expire_ms: int) -> Words:
     return ("EVAL", _PUBLISH, 2, name, key, expire_ms)
 
 
-def name_beside(key: bytes) -> bytes:
-    """Return a random temporary key name in the same slot as `key`."""
-    slot, stem = key_slot(key), f"azimuth-restore-{secrets.token_hex(8)}-".encode()
+def name_beside(key: bytes, prefix: bytes = b"azimuth-restore-") -> bytes:
+    """Return a random temporary key name that begins with `prefix`, in the same slot as `key`."""
+    slot, stem = key_slot(key), prefix + f"{secrets.token_hex(8)}-".encode()
     return next(name for name in (b"%s%d" % (stem, n) for n in itertools.count()) if key_slot(name) == slot)
 
 

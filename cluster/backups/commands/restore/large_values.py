@@ -10,7 +10,8 @@ Left out: single elements that are too large for a command, which only scripts c
 cannot set in a stream.
 """
 
-from collections.abc import Iterator, Sequence
+import time
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final
 
 from azimuth.cluster.backups.commands.restore.shard_link import Words, ask_raw
@@ -85,6 +86,23 @@ def _idempotent(batches: Iterator[list[Command]]) -> Iterator[list[Words]]:
             else:
                 writes.append((command.decode(), name, *words))
         yield writes
+
+
+def has_same_elements(client: Any, key: bytes, read_copy: Callable[[list[Words]], list[Any]]) -> bool:
+    """Return whether a copy has the value of `key`, which is read through `client`. `read_copy` runs commands
+    on the copy, and returns their raw replies. The value must not be one that is written as a payload."""
+
+    def is_same(window: Window) -> bool:
+        # Repeat while the original changes, which it does when hash fields expire.
+        commands, previous = [tuple(words) for words in window.commands], None
+        while (original := read_original(client, commands)) != previous:
+            copied = [None if isinstance(reply, Exception) else reply for reply in read_copy([*commands])]
+            if not window.differs(original, copied, round(time.time() * 1000)):
+                return True
+            previous = original
+        return False
+
+    return all(map(is_same, read_windows(client, key)))
 
 
 def read_windows(client: Any, key: bytes) -> Iterator[Window]:

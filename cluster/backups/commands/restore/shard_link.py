@@ -160,7 +160,8 @@ class ShardLink:
                 last_error = str(answer)
                 if last_error.startswith("INDOUBT"):
                     doubtful.add(index)
-                self._switch_node()
+                if self._client is not None:  # only once, or the errors could lead back to this node
+                    self._switch_node()
             else:
                 replies[index] = answer
                 continue
