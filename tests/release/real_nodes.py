@@ -60,6 +60,7 @@ PROMISES = {
         "e2e/test_archive.py::test_flushall_is_undone_after_the_encrypted_cluster_is_gone",
         "e2e/test_archive.py::test_restore_spans_an_added_shard_a_lost_zone_a_crash_and_a_removed_shard",
         "e2e/test_standby.py::test_standby_keeps_its_data_when_the_source_gives_up_a_shard",
+        "e2e/test_standby.py::test_standby_resumes_after_a_power_cut_and_keeps_what_older_disks_lack",
         "value_types/test_transfers.py::test_cluster_imports_saves_and_restores_every_value",
     ),
 }

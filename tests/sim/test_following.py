@@ -100,3 +100,11 @@ def test_checker_finds_a_promotion_before_the_end_of_the_stream(source):
     effects = bytes(source.stream)
     source.write_unsupported()
     assert "at the promotion" in verdict(source, effects, len(effects), has_caught_up=True)
+
+
+def test_checker_finds_a_lasting_key_that_is_deleted_for_a_new_copy(source):
+    anchor = source._anchor()[1]
+    new_copy = pack(Record().marker(0, Position(copies=2))) + pack([b"FLUSHALL"])
+    effects = source.stream + new_copy + source.stream
+    assert (0, anchor) in source.data
+    assert "missing during a new copy" in verdict(source, effects, len(source.stream), has_caught_up=True)
