@@ -3,11 +3,14 @@
 import itertools
 import json
 import subprocess
+import sys
 from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
 
+from azimuth.cluster.live.operations_chaos import run
+from azimuth.cluster.live.operations_chaos.consistent_cuts import PREFIX, describe_violation
 from azimuth.cluster.live.operations_chaos.goals import ClusterState, NoEvidence
 from azimuth.cluster.live.operations_chaos.plan import Command, Plan
 from azimuth.cluster.live.operations_chaos.run import OperationsRun, Operator, RuleBroken, operations_scenario
@@ -76,11 +79,37 @@ def test_goals_of_slots_are_checked_against_the_primaries():
     ],
 )
 def test_false_success_or_crash_of_a_command_breaks_the_run(ending, error, tmp_path, monkeypatch):
-    operator = Operator(SimpleNamespace(launcher=SimpleNamespace(directory=tmp_path / "c")), lambda run: None)
+    operator = Operator(
+        SimpleNamespace(launcher=SimpleNamespace(directory=tmp_path / "c")), lambda ended: None
+    )
     monkeypatch.setattr(operator, "_run_process", lambda command: ending)
     monkeypatch.setattr(operator, "observe", lambda read: read(state_with("0-16383")))
     with pytest.raises(RuleBroken, match=error):
         operator.work_on([Command(("slots",), lambda it: it.check_moved(range(1), "0002"))], is_healed=False)
+
+
+def test_snapshot_must_have_the_ordered_writes_without_a_gap_and_only_in_their_shards():
+    def violation(numbers, acknowledged, slots="0-16383"):
+        return describe_violation({"0001": ([slots], [PREFIX + b"%d" % it for it in numbers])}, acknowledged)
+
+    assert not violation([2, 0, 1], 3) and not violation([], 0)
+    assert "has write 2, and lacks write 1" in violation([0, 2], 1)
+    assert "lacks write 2" in violation([0, 1], 3)
+    assert "of another shard" in violation([0], 0, "0-1")
+
+
+@pytest.mark.e2e
+@pytest.mark.timeout(900)
+def test_run_fails_if_the_shards_are_saved_one_after_another(monkeypatch):
+    without_cut = (
+        "import runpy; from azimuth.cluster.backups.commands import create; create.CUT_VERSION = 1000; "
+        f"runpy.run_module('{run.COMMAND[-1]}', run_name='__main__')"
+    )
+    monkeypatch.setattr(run, "COMMAND", (sys.executable, "-P", "-c", without_cut))
+    monkeypatch.setattr(Plan, "draw", lambda plan, *_: ([plan._load_function()], []))
+    record = OperationsRun(operations_scenario(0, 1_000, 1_000), seed=0).run()
+    (check,) = (it for it in record.extra_checks if it.name == "operations")
+    assert check.verdict is Verdict.BROKEN and "which was acknowledged before" in str(check)
 
 
 @pytest.mark.e2e
@@ -97,6 +126,7 @@ def test_operations_during_faults_reach_their_goals_and_keep_200000_keys():
     checks = {check["name"]: check for check in result["expectations"]}
     assert checks["operations"]["met"] and checks["preload"]["met"] and "200,000" in checks["preload"]["what"]
     assert any("slots move" in str(it) and it["outcome"] == "done" for it in result["commands"])
+    assert any("snapshot create step" in str(it) and it["outcome"] == "done" for it in result["commands"])
     assert "keys rotate" in result["commands"][-1].values(), "the run ends with a backup"
 
 

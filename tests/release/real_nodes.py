@@ -56,6 +56,7 @@ PROMISES = {
     ),
     "Backups": (
         "e2e/test_snapshots.py::test_a_user_gets_a_snapshot_of_what_is_committed_now",
+        "e2e/test_consistent_cut.py::test_snapshots_during_a_long_move_and_failovers_are_consistent_cuts",
         "e2e/test_restored_protection.py::test_application_logs_in_after_the_loss_of_its_cluster",
         "e2e/test_archive.py::test_flushall_is_undone_after_the_encrypted_cluster_is_gone",
         "e2e/test_archive.py::test_restore_spans_an_added_shard_a_lost_zone_a_crash_and_a_removed_shard",

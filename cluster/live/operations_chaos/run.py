@@ -1,7 +1,7 @@
 """Runs the steps of plan.py on a real cluster while clients work. Each step has these phases:
 
-1. Its tasks and faults begin. A command that exits with code 0 must have reached its goal. A task stops at a
-   command that fails or is killed.
+1. Its tasks and faults begin, and snapshots are taken beside them (consistent_cuts.py). A command that exits
+   with code 0 must have reached its goal. A task stops at a command that fails or is killed.
 2. The cluster is healed. Each stopped task continues by repeating that command. It must finish now.
 3. `azimuth status` must list no unfinished operation, and all preloaded keys, users and functions are
    compared. Then some keys are changed for the next step.
@@ -20,7 +20,7 @@ import tempfile
 import threading
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from dataclasses import replace
 from pathlib import Path
 from typing import Final
@@ -32,6 +32,7 @@ from azimuth.cluster.live.chaos import WORKLOADS
 from azimuth.cluster.live.clients.oplog import now_us
 from azimuth.cluster.live.harness.cluster import FaultTools, LiveCluster
 from azimuth.cluster.live.harness.result import CommandRun, Record
+from azimuth.cluster.live.operations_chaos.consistent_cuts import CutCheck
 from azimuth.cluster.live.operations_chaos.final_restore import FinalRestore, read_functions
 from azimuth.cluster.live.operations_chaos.goals import FIRST_SHARD, ClusterState, NoEvidence
 from azimuth.cluster.live.operations_chaos.plan import PASSWORD_FILE, REPLICAS, SHARDS, Command, Plan, Task
@@ -190,7 +191,8 @@ class OperationsRun(LiveRun):
         operator, plan = Operator(cluster, on_end), Plan(self.seed, cluster.topology)
         chance, count, problem = random.Random(f"keys {self.seed}"), 0, ""
         cluster.has_operator = True
-        with ThreadPoolExecutor() as pool:
+        cuts = CutCheck(cluster.launcher.directory.parent, cluster.primaries_by_slot, cluster.security)
+        with closing(cuts), ThreadPoolExecutor() as pool:
             try:
                 while now_us() < end_us:
                     count += 1
@@ -199,7 +201,7 @@ class OperationsRun(LiveRun):
                     owners = operator.observe(ClusterState.owners)
                     tasks, faults = plan.draw(cluster.topology, owners, cluster.launcher.running())
                     self._add_event(f"step {count}: {' beside '.join(str(task[0]) for task in tasks)}")
-                    _Step(scene, cluster, operator, pool).run(tasks, faults, record)
+                    _Step(scene, cluster, operator, pool).run([*tasks, cuts.task(count)], faults, record)
                     self._compare(operator, plan, chance)
                 count += 1
                 self._restore_backup(_Step(scene, cluster, operator, pool), operator, cluster, record)
@@ -268,12 +270,13 @@ class _Step:
         record.step_outcomes += runner.outcomes()
         record.scenario = replace(record.scenario, steps=(*record.scenario.steps, *faults))
         self._cluster.correct_wall_clocks()
-        self._wait(lambda: any(attempt.done() for attempt in attempts))
-        if any(attempt.done() and task for attempt, task in zip(attempts, tasks, strict=True)):
-            self._cluster.heal_everything()  # the other task may need nodes that this one has left stopped
-        for attempt in attempts:
-            self._wait(attempt.done)
+        running = dict(zip(attempts, tasks, strict=True))
+        while running:
+            self._wait(lambda: any(attempt.done() for attempt in running))
+            attempt = next(it for it in running if it.done())
             attempt.result()
+            if running.pop(attempt):
+                self._cluster.heal_everything()  # another task may need nodes that this one has left stopped
 
     def _wait(self, is_over: Callable[[], bool]) -> None:
         """Run the scene's timers until `is_over` returns True."""
