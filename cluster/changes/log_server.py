@@ -49,7 +49,7 @@ from azimuth.cluster.types import Index, Offset
 TURN_BYTES: Final = 1 << 20  # of effects for all readers in one run of the timer
 READS_MAX: Final = 16  # of the log for one answer
 BUSY_POLL_US: Final = 1_000
-POLL_US: Final = 8_000
+POLL_US: Final = 5_000  # a replica learns of a commit up to 10 ms late, in addition
 PROBE_RETRY_US: Final = 200_000
 SILENT_LEADER_US: Final = 1_500_000
 
