@@ -1,7 +1,8 @@
 """A change of the engine keeps every acknowledged write, or stops while the old nodes still serve."""
 
+import subprocess
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from dataclasses import replace
 from functools import partial
 from itertools import count
@@ -10,8 +11,12 @@ from threading import Event
 import pytest
 import redis
 
+from azimuth.cluster.control.local.up import DEFAULT_AZS, free_base_port
 from azimuth.cluster.errors import LaunchError
+from azimuth.cluster.live.harness.temporary import TemporaryClusters
 from tests.support.programs import azimuth, azimuth_json, refusal
+from tests.support.releases import previous_release
+from tests.support.running_cluster import RunningCluster
 from tests.support.selection import needs_tool
 from tests.support.stock_engine import redis8_binary, valkey90_binary, valkey_binary
 from tests.support.waiting import wait_until
@@ -181,3 +186,16 @@ def test_nodes_that_all_restart_with_a_rejecting_engine_wait_for_the_old_one(mak
         launcher.stop([first])
         launcher.start([first])
         assert on_every_node(cluster, "ZCARD", "scores") == [1] * 3
+
+
+def test_primary_of_the_previous_release_supplies_the_write_that_the_new_engine_rejects(valkey90, tmp_path):
+    old = previous_release(tmp_path)
+    with TemporaryClusters() as temporary, closing(RunningCluster(temporary.launcher())) as cluster:
+        options = ["--shards", "1", "--port", str(free_base_port(1, 2, DEFAULT_AZS)), "--engine", valkey90]
+        subprocess.run([*old, "up", *options, "--dir", cluster.launcher.directory], check=True)
+        call(cluster, "XADD", "events", "1-1", "body", VALUE)
+        call(cluster, "ZADD", "scores", HEXADECIMAL, "member")
+        azimuth(cluster, "upgrade", "--engine", valkey_binary())
+        assert (
+            on_every_node(cluster, "ZCARD", "scores") == on_every_node(cluster, "XLEN", "events") == [1] * 3
+        )
