@@ -215,6 +215,7 @@ def postgres(programs):
             process.wait(DEADLINE_S)
 
 
+@pytest.mark.feature("use/changes")
 def test_example_keeps_a_table_exact_through_a_kill_a_failover_and_a_scale_out(
     make_cluster, postgres, programs
 ):

@@ -28,6 +28,9 @@ PROMISES = {
     ),
     "Each write takes effect once": (
         "e2e/test_exactly_once.py::test_every_write_command_takes_effect_once",
+        "e2e/test_changes_to_stream.py::test_plain_cluster_with_tls_a_user_a_group_and_large_writes",
+        "e2e/test_changes_to_stream.py::"
+        "test_until_continues_a_stream_and_a_flush_or_another_filter_is_an_error",
         "e2e/test_client_faults.py::test_resumed_node_does_not_forward_abandoned_writes",
     ),
     "Availability": (

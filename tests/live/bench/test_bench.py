@@ -277,6 +277,18 @@ def test_every_workload_gives_a_row_with_its_native_share(tmp_path: Path) -> Non
 
 @pytest.mark.e2e
 @pytest.mark.nightly
+def test_change_feed_and_history_are_measured() -> None:
+    words = ["bench", "--only", "changes,history", "--rounds", "1", "--seconds", "0.4", "--data-mb", "20"]
+    done = CliRunner().invoke(cli, [*words, "--json"], catch_exceptions=False)
+    assert done.exit_code == 0, done.output
+    rows = {row["name"]: row for row in json.loads(done.stdout)["results"]}
+    details = [f"changes.{name}" for name in ("stream", "delay", "writers", "memory")]
+    assert list(rows) == ["changes", *details, "history"]
+    assert all(row["ours"] > 0 and row["reach"] for row in rows.values())
+
+
+@pytest.mark.e2e
+@pytest.mark.nightly
 def test_router_is_measured_with_tls_a_user_and_shards() -> None:
     words = ["bench", "--only", "router-shards", "--rounds", "1", "--seconds", "0.2", "--json"]
     done = CliRunner().invoke(cli, words, catch_exceptions=False)
