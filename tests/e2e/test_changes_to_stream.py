@@ -110,7 +110,7 @@ def test_two_readers_append_once_through_kills_a_lost_zone_and_a_move_of_the_str
         cluster.kill_az(cluster.az_of(primary))
         cluster.primary(home, but=primary)
         cluster.start_az(cluster.az_of(primary))
-        cluster.wait_caught_up()
+        cluster.launcher.wait_serving()
 
     def move_stream():
         azimuth(cluster, "slots", "move", f"0-{slot + 1_000}", "--to", other)

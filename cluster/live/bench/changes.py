@@ -11,6 +11,7 @@ import threading
 import time
 from collections.abc import Iterator
 from contextlib import closing, contextmanager, suppress
+from functools import partial
 from statistics import median
 from typing import IO, Final
 
@@ -32,6 +33,7 @@ from azimuth.cluster.live.bench.run import Run, with_compiled_loop
 BLOCK: Final = [encode_command([b"SET", b"key:%08d" % number, b"v" * 100]) for number in range(10_000)]
 BLOCK_BYTES: Final = sum(map(len, BLOCK))
 BACKLOG_BLOCKS_MAX: Final = 30  # the nodes' logs keep that much
+BLOCKS_PER_CHANGE: Final = 20  # of the key whose history is read
 DELAYS_PER_ROUND: Final = 100
 STREAM: Final = "bench"
 _CHANGE: Final = b'{"id"'
@@ -77,27 +79,31 @@ def measure_changes(run: Run) -> list[Result]:
 
 
 def measure_history(run: Run) -> list[Result]:
-    """Measure how fast the changes of one of 10,000 keys are read from an archive in a directory."""
-    blocks = max(1, (run.settings.data_mb << 20) // 4 // BLOCK_BYTES)
+    """Measure how fast one key's changes are read from an archive in a directory. Only the parts of the log
+    that contain the key's name are parsed, so a key that changes more often is slower."""
+    changes = max(1, (run.settings.data_mb << 20) // 4 // (BLOCKS_PER_CHANGE * BLOCK_BYTES))
+    blocks = changes * BLOCKS_PER_CHANGE
+    size_mb = blocks * BLOCK_BYTES / 1e6
     with our_cluster(1, archive_days=1) as ours, closing(_link(ours)) as link:
-        run.say("history: writing")
         _write(link, 1)
-        complete_archive(
-            ours.admin, ours.launcher.topology.shards, run.say
-        )  # so it reaches back to the start
+        complete_archive(ours.admin, ours.launcher.topology.shards, run.say)  # it now reaches back to here
         start_ms = time.time_ns() // 1_000_000
-        _write(link, blocks)
+        for number in range(changes):
+            run.say(f"history: writing, {number / changes:.0%}")
+            link.run([("SET", "cart:42", number)])
+            _write(link, BLOCKS_PER_CHANGE)
         complete_archive(ours.admin, ours.launcher.topology.shards, run.say)
 
-        def read() -> float:
-            with Feed(ours.launcher, None, KeyFilter(names=[b"key:00000042"]), start_ms) as feed:
+        def read(key: bytes, written: int) -> float:
+            with Feed(ours.launcher, None, KeyFilter(names=[key]), start_ms) as feed:
                 began = time.monotonic()
-                _check_count(sum(map(len, feed.batches(NOW))), blocks)
-                return blocks * BLOCK_BYTES / 1e6 / (time.monotonic() - began)
+                _check_count(sum(map(len, feed.batches(NOW))), written)
+                return size_mb / (time.monotonic() - began)
 
-        rate = median(each for (each,) in run.alternate("history", [read]))
-    work = f"one key's changes, from {blocks * BLOCK_BYTES / 1e6:,.0f} MB of archive"
-    return [Result("history", work, rate, "MB/s", 500, True)]
+        sides = [partial(read, b"cart:42", changes), partial(read, b"key:00000042", blocks)]
+        rate, busy_rate = map(median, zip(*run.alternate("history", sides), strict=True))
+    work = f"the {changes} changes of one key, from {size_mb:,.0f} MB of archive"
+    return [Result("history", work, rate, "MB/s", 500, True, note=f"{busy_rate:,.0f} with {blocks} changes")]
 
 
 def _link(ours: OurCluster) -> ShardLink:
