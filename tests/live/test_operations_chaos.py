@@ -125,6 +125,7 @@ def test_operations_during_faults_reach_their_goals_and_keep_200000_keys():
     )
     checks = {check["name"]: check for check in result["expectations"]}
     assert checks["operations"]["met"] and checks["preload"]["met"] and "200,000" in checks["preload"]["what"]
+    assert checks["feed"]["met"]
     assert any("slots move" in str(it) and it["outcome"] == "done" for it in result["commands"])
     assert any("snapshot create step" in str(it) and it["outcome"] == "done" for it in result["commands"])
     assert "keys rotate" in result["commands"][-1].values(), "the run ends with a backup"

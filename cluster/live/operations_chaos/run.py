@@ -4,7 +4,7 @@
    with code 0 must have reached its goal. A task stops at a command that fails or is killed.
 2. The cluster is healed. Each stopped task continues by repeating that command. It must finish now.
 3. `azimuth status` must list no unfinished operation, and all preloaded keys, users and functions are
-   compared. Then some keys are changed for the next step.
+   compared, as is a copy from the change feed (feed_copy.py). Then some keys are changed for the next step.
 
 The last step restores a backup (final_restore.py). The run ends at the first step that breaks a rule, because
 later goals would depend on that step.
@@ -33,6 +33,7 @@ from azimuth.cluster.live.clients.oplog import now_us
 from azimuth.cluster.live.harness.cluster import FaultTools, LiveCluster
 from azimuth.cluster.live.harness.result import CommandRun, Record
 from azimuth.cluster.live.operations_chaos.consistent_cuts import CutCheck
+from azimuth.cluster.live.operations_chaos.feed_copy import FeedCopy
 from azimuth.cluster.live.operations_chaos.final_restore import FinalRestore, read_functions
 from azimuth.cluster.live.operations_chaos.goals import FIRST_SHARD, ClusterState, NoEvidence
 from azimuth.cluster.live.operations_chaos.plan import PASSWORD_FILE, REPLICAS, SHARDS, Command, Plan, Task
@@ -189,11 +190,13 @@ class OperationsRun(LiveRun):
             self._add_event(str(run))
 
         operator, plan = Operator(cluster, on_end), Plan(self.seed, cluster.topology)
+        copy = FeedCopy(cluster, self.seed)
         chance, count, problem = random.Random(f"keys {self.seed}"), 0, ""
         cluster.has_operator = True
         cuts = CutCheck(cluster.launcher.directory.parent, cluster.primaries_by_slot, cluster.security)
         with closing(cuts), ThreadPoolExecutor() as pool:
             try:
+                end_us += self._start_copy(copy)
                 while now_us() < end_us:
                     count += 1
                     self._set_phase(f"step {count}")
@@ -203,16 +206,40 @@ class OperationsRun(LiveRun):
                     self._add_event(f"step {count}: {' beside '.join(str(task[0]) for task in tasks)}")
                     _Step(scene, cluster, operator, pool).run([*tasks, cuts.task(count)], faults, record)
                     self._compare(operator, plan, chance)
+                    self._compare_copy(copy)
                 count += 1
                 self._restore_backup(_Step(scene, cluster, operator, pool), operator, cluster, record)
+                self._compare_copy(copy)
             except RuleBroken as error:
                 problem = f"step {count}: {error}"
             finally:
+                copy.close()
                 operator.close()
         what = "every command reaches its goal and keeps all data"
         found = problem or f"{len(record.commands)} commands in {count} steps"
         record.extra_checks.append(
             Check("operations", what, Verdict.BROKEN if problem else Verdict.HELD, found)
+        )
+        verdict = Verdict.HELD if copy.comparisons else Verdict.NOT_VERIFIED
+        found = f"{copy.changes:,} changes, {copy.comparisons} comparisons"
+        record.extra_checks.append(Check("feed", "the change feed gives a copy of all data", verdict, found))
+
+    def _start_copy(self, copy: FeedCopy) -> int:
+        """Start the copy that follows the change feed, and return how many microseconds that took."""
+        began_us = now_us()
+        self._set_phase("copying the keys for the change feed")
+        copy.start()
+        return now_us() - began_us
+
+    def _compare_copy(self, copy: FeedCopy) -> None:
+        try:
+            was_compared = copy.compare()
+        except AzimuthError as error:
+            raise RuleBroken(f"the copy from the change feed is wrong: {error}") from None
+        self._add_event(
+            "the copy from the change feed has the cluster's data"
+            if was_compared
+            else "the logs no longer reached back to the change feed's position, so the keys were copied anew"
         )
 
     def _restore_backup(self, step: _Step, operator: Operator, cluster: LiveCluster, record: Record) -> None:
