@@ -206,6 +206,7 @@ def test_indexes_and_module_data_follow_a_stock_server_through_failovers_and_flu
             it["copies"] for shard in replication_status(cluster)["shards"] for it in shard["sources"]
         } == {2}
 
+        source.client.config_set("min-replicas-to-write", 0)
         for each in (call, call_source):
             write(each, "FT.ALTER people SCHEMA ADD $.city AS city TAG", "JSON.SET person:5 $.age 150")
         assert read_all(call) == read_all(call_source)
