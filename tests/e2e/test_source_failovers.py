@@ -4,6 +4,7 @@ disturb the source."""
 import json
 
 import pytest
+import redis
 
 from tests.support.migration import Migration
 from tests.support.programs import run_azimuth
@@ -172,5 +173,12 @@ def test_failover_by_sentinel_is_followed_once_the_old_primary_is_demoted(migrat
         sentinel.call("SENTINEL", "FAILOVER", "app")
         wait_until(lambda: new.client.info()["role"] == "master", "Sentinel has promoted the replica")
         new.client.set("after the failover", 1)
-        wait_until(lambda: old.client.info()["role"] == "slave", "Sentinel has demoted the old primary")
+
+        def is_demoted():
+            try:
+                return old.client.info()["role"] == "slave"
+            except redis.ConnectionError:  # Sentinel disconnects the clients of a server that it demotes
+                return False
+
+        wait_until(is_demoted, "Sentinel has demoted the old primary")
         migration.promote_and_compare(new)
