@@ -1,6 +1,7 @@
 """A connection for the transactions of an undo. It follows redirects to any shard, and never sends a
 transaction on another connection than the one that has watched its keys."""
 
+import math
 import threading
 import time
 from collections.abc import Sequence
@@ -33,10 +34,12 @@ class UndoLink(ShardLink):
     def ask(self, commands: Sequence[Words]) -> list[Any]:
         """Run commands on keys of one slot, and return the raw replies. After a failover or a redirect, all
         of them are repeated. Raises ShardSilent after a timeout, and ConfigError if the login fails."""
-        deadline, pause_s = time.monotonic() + RETRY_S * slowness(), 0.0
+        deadline, pause_s = math.inf, 0.0
         while not self._stopped.wait(pause_s) and time.monotonic() < deadline:
             if (replies := self._ask_once(commands)) is not None:
                 return replies
+            # The timeout begins at the first failure, which takes long if a primary hangs.
+            deadline = min(deadline, time.monotonic() + RETRY_S * slowness())
             pause_s = min(PAUSE_S, 2 * pause_s + 0.001)  # the first failure is usually a redirect
         raise ShardSilent(f"the primary of a key's shard does not answer: {self._last_error}")
 
