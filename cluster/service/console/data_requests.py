@@ -1,10 +1,9 @@
-"""The console's requests that act as a database user: login, keys, values, commands and the slow log.
+"""The console's requests that act as a database user: login, keys, their changes, commands and the slow log.
 
 All of them use POST, also those that only read. So they need the page's token and origin (guards.py), and no
 key or password appears in a URL.
 """
 
-import re
 from collections.abc import Callable
 from contextlib import nullcontext
 from dataclasses import asdict, dataclass
@@ -15,8 +14,9 @@ from azimuth.cluster.service.console import key_browser
 from azimuth.cluster.service.console.command_line import CommandLine
 from azimuth.cluster.service.console.connection import Reply
 from azimuth.cluster.service.console.database import Database, Login, LoginRequired, Node, as_array, as_bulk
+from azimuth.cluster.service.console.key_history import read_history
 from azimuth.cluster.service.console.sessions import Session
-from azimuth.cluster.service.console.text import escaped, quoted, split_command, utf8
+from azimuth.cluster.service.console.text import command_text, escaped, split_command, utf8
 from azimuth.cluster.service.console.watch import Watch
 from azimuth.cluster.service.registry import Cluster
 
@@ -64,6 +64,10 @@ class DataRequest:
     def value(self) -> Body:
         database, key = self._database(self.session.login), self.key_ids.key_of(self._text("key"))
         return key_browser.read_value(database, self._number_in(database), key, self._text("cursor"))
+
+    def changes(self) -> Body:
+        database, key = self._database(self.session.login), self.key_ids.key_of(self._text("key"))
+        return read_history(self.cluster.cache.launcher(), database, self._number_in(database), key)
 
     def command(self) -> Body:
         words = split_command(self._text("line"))
@@ -119,6 +123,7 @@ DATA_REQUESTS: Final[dict[str, Callable[[DataRequest], Body]]] = {
     "logout": DataRequest.log_out,
     "keys": DataRequest.keys,
     "value": DataRequest.value,
+    "changes": DataRequest.changes,
     "command": DataRequest.command,
     "prompt": DataRequest.prompt,
     "slowlog": DataRequest.slow_log,
@@ -128,7 +133,6 @@ DATA_REQUESTS: Final[dict[str, Callable[[DataRequest], Body]]] = {
 # -- the slow log of all nodes -------------------------------------------------------------------------------
 
 ENTRIES_MAX: Final = 200
-_BARE_WORD: Final = re.compile(rb"[!#-&(-\[\]-~]+")  # printable ASCII without spaces, quotes and backslashes
 
 
 def slow_log(database: Database) -> dict[str, Any]:
@@ -164,6 +168,6 @@ def _entry(node: Node, reply: Reply) -> dict[str, Any]:
         "at": at,
         "duration_us": duration_us,
         "node": node.id,
-        "command": " ".join(word.decode() if _BARE_WORD.fullmatch(word) else quoted(word) for word in words),
+        "command": command_text(words),
         "client": " ".join(escaped(as_bulk(part).data) for part in client[:2]).strip(),
     }

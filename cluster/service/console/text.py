@@ -6,6 +6,7 @@ invisible characters, so two different keys never look the same because of them.
 
 import codecs
 import re
+from collections.abc import Iterable
 from typing import Any, Final
 
 from azimuth.cluster.errors import ConfigError
@@ -14,6 +15,7 @@ from azimuth.cluster.service.console.connection import Bulk
 _ESCAPES: Final = {"\\": "\\\\", "\n": "\\n", "\r": "\\r", "\t": "\\t", "\a": "\\a", "\b": "\\b"}
 _UNESCAPED: Final = {escape[1:].encode(): char.encode() for char, escape in _ESCAPES.items()}
 _ESCAPE: Final = re.compile(rb"\\(x[0-9a-fA-F]{2}|.)", re.DOTALL)
+_BARE_WORD: Final = re.compile(rb"[!#-&(-\[\]-~]+")  # printable ASCII without spaces, quotes and backslashes
 # As in redis-cli, a quote may start in the middle of an argument, and its end is the end of the argument.
 _ARGUMENT: Final = re.compile(
     rb"""([^\s"']*+)(?:"((?>[^"\\]|\\.)*+)"|'((?>\\'|[^'])*+)')?(?:\s+|\Z)""", re.DOTALL
@@ -36,6 +38,11 @@ def _escaped_char(char: str) -> str:
 def quoted(data: bytes) -> str:
     """Return `data` in double quotes, in a form that `split_command` accepts."""
     return '"' + escaped(data).replace('"', '\\"') + '"'
+
+
+def command_text(words: Iterable[bytes]) -> str:
+    """Return a command as one line, in a form that `split_command` accepts."""
+    return " ".join(word.decode() if _BARE_WORD.fullmatch(word) else quoted(word) for word in words)
 
 
 def as_lines(data: bytes) -> str | None:

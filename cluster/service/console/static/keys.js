@@ -1,5 +1,5 @@
-// The key browser: the keys of all shards that match a pattern, and the value of the selected key.
-import { bytes, count, duration, h, mark, plural, say } from "./dom.js";
+// The key browser: the keys of all shards that match a pattern, and the value and recent changes of the selected key.
+import { bytes, clock, count, duration, h, mark, plural, say } from "./dom.js";
 
 const UNITS = { string: "byte", list: "element", set: "member", zset: "member", hash: "field", stream: "entry" };
 const JSON_TYPE = "ReJSON-RL";
@@ -30,6 +30,7 @@ export class KeyBrowser {
     this.problems = h("div", { class: "trouble", role: "alert" });
     this.more = h("button", { type: "button", hidden: true, onclick: () => this.load(this.query) }, "More keys");
     this.value = h("section", { class: "value", "aria-label": "Value" });
+    this.changes = h("section", { class: "key-changes", "aria-label": "Recent changes", hidden: true });
     this.element = h("div", { class: "browser" },
       h("form", { class: "controls", onsubmit: (event) => { event.preventDefault(); this.search(); } },
         field("Pattern", this.pattern), field("Type", this.type), isPlain && field("Database", this.database), h("button", { class: "solid" }, "Search")),
@@ -37,14 +38,15 @@ export class KeyBrowser {
         h("section", { class: "key-list", "aria-label": "Matching keys" },
           h("div", { class: "scroll" }, h("table", {}, h("thead", {}, h("tr", {}, ...["Key", "Type", "Size", "TTL"].map((head) => h("th", { scope: "col" }, head)))), this.rows)),
           this.problems, h("div", { class: "table-head" }, this.status, this.more)),
-        this.value));
+        h("div", {}, this.value, this.changes)));
     this.search();
   }
 
   search() {
     this.query = { pattern: this.pattern.value, type: this.type.value, database: Number(this.database.value), cursor: "" };
     this.seen = new Set();
-    this.selected = null;
+    this.selected = this.changesRequest = null;
+    mark(this.changes, "hidden", true);
     this.rows.replaceChildren();
     this.problems.replaceChildren();
     this.value.replaceChildren(h("p", { class: "empty" }, "Select a key to see its value."));
@@ -85,6 +87,26 @@ export class KeyBrowser {
     this.rows.querySelector("[aria-current]")?.removeAttribute("aria-current");
     mark(row, "aria-current", "true");
     this.showPage(key, [""]).then(() => this.value.scrollIntoView({ block: "nearest" }));
+    this.showChanges(key);
+  }
+
+  /** Show the recent changes of a key. A newer request replaces this one. */
+  async showChanges(key) {
+    const request = (this.changesRequest = {});
+    const show = (...parts) => this.changes.replaceChildren(h("h3", {}, "Recent changes"), ...parts);
+    mark(this.changes, "hidden", false);
+    show(h("p", { class: "note", role: "status" }, "Reading the log …"));
+    try {
+      const { changes, since_ms: since } = await this.session.send("changes", key);
+      if (request !== this.changesRequest) return;
+      const rows = changes.map(({ time_ms: at, text: command, is_hidden: isHidden }) => h("tr", {},
+        h("td", { title: at && new Date(at).toISOString() }, at ? clock(at) : "–"),
+        h("td", {}, h("bdi", { class: "data" }, command), isHidden ? h("small", {}, " (arguments hidden)") : null)));
+      show(h("p", { class: "note", role: "status" }, `${rows.length ? plural(rows.length, "change") : "No changes"}${since ? ` since ${clock(since)}` : ""}`),
+        ...(rows.length ? [h("div", { class: "scroll", tabindex: "0" }, h("table", {}, h("thead", {}, h("tr", {}, ...["Time", "Command"].map((head) => h("th", { scope: "col" }, head)))), h("tbody", {}, ...rows)))] : []));
+    } catch (error) {
+      if (request === this.changesRequest) show(h("p", { class: "trouble", role: "alert" }, error.message));
+    }
   }
 
   /** Show one page of a value. `cursors` holds the cursors of all pages up to that one. */
@@ -118,7 +140,7 @@ export class KeyBrowser {
       h("div", { class: "scroll", tabindex: "0" }, content),
       h("div", { class: "table-head" }, h("p", { class: "note" }, isPaged ? `Page ${cursors.length}` : ""), h("span", { class: "row-buttons" },
         isPaged && button("Previous", cursors.slice(0, -1), cursors.length < 2), isPaged && button("Next", [...cursors, page.cursor], page.cursor === null),
-        button("Refresh", [...cursors], false))),
+        h("button", { type: "button", onclick: () => { this.showPage(key, [...cursors]); this.showChanges(key); } }, "Refresh"))),
     ];
   }
 }
