@@ -49,12 +49,12 @@ def stream_options_end(words: Words) -> int:
     return at
 
 
-def producer_option(words: Words) -> Words:
-    """Return the option IDMP or IDMPAUTO of an XADD with its values, or an empty list."""
+def has_producer(words: Words) -> bool:
+    """Return whether an XADD has the option IDMP or IDMPAUTO."""
     at = 2
     while (size := _stream_option_size(words, at)) and not words[at].lower().startswith(b"idmp"):
         at += size
-    return words[at : at + size]
+    return size > 0
 
 
 def _stream_options(words: Words) -> Words:

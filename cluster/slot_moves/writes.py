@@ -16,7 +16,7 @@ from typing import Final
 import hiredis
 
 from azimuth.cluster.shard.log_reader import LogPositionGone
-from azimuth.cluster.shard.rewrites import REWRITES, producer_option, stream_options_end
+from azimuth.cluster.shard.rewrites import REWRITES, has_producer
 from azimuth.cluster.shard.routing.slots import key_slot
 from azimuth.cluster.shard.stream import commands_in
 from azimuth.cluster.slot_moves.context import MoveFailed, SlotsHost, Steps
@@ -162,23 +162,14 @@ class Writes:
             at = next(at for at in range(2, len(effect)) if effect[at].upper() == b"FIELDS")
             fields = effect[at + 2 :: _FIELDS_AFTER_KEYWORD[name]][: int(effect[at + 1])]
             self.dirty_fields.setdefault(key, {}).update(dict.fromkeys(fields))
+        elif name == b"XADD" and has_producer(effect):
+            self.mark_dirty([key])  # Redis lets no client give an idempotent XADD its entry's id
         elif not self.followed[key]:
             rewrite = REWRITES.get(name.lower())
             words = rewrite(effect) if rewrite else effect
             self.forwarded.append(logged_at_source(*words) if name == b"HDEL" else tuple(words))
-            if name == b"XADD" and (producer := producer_option(effect)):
-                self._forward_producer(key, producer[1:], effect[stream_options_end(effect)])
         elif name in _FIELDS_AT_TWO:
             self.dirty_fields.setdefault(key, {}).update(dict.fromkeys(effect[2 :: _FIELDS_AT_TWO[name]]))
-        else:
-            self.mark_dirty([key])
-
-    def _forward_producer(self, key: bytes, ids: list[bytes], entry_id: bytes) -> None:
-        """Forward the record by which Redis 8.6 recognizes a repeated XADD. A client cannot give such an XADD
-        its entry's id. The effect of IDMPAUTO lacks the message's id, so that stream is copied again."""
-        command = [b"XIDMPRECORD", key, *ids, entry_id]
-        if len(ids) == 2 and self._host.keys_of(command):
-            self.forwarded.append(tuple(command))
         else:
             self.mark_dirty([key])
 

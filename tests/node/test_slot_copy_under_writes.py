@@ -172,3 +172,15 @@ def test_last_pause_handles_only_the_written_key_however_many_keys_move():
         return {command[:2] for commands in pieces.values() for command in commands}
 
     assert commands_in_pause(300) | commands_in_pause(3_000) <= {(b"RESTORE", b"{b}0")}
+
+
+@pytest.mark.parametrize(
+    ("options", "is_copied_again"),
+    [(b"IDMP p 1", True), (b"MAXLEN = 5 IDMPAUTO p", True), (b"MAXLEN 5", False)],
+)
+def test_stream_is_copied_again_after_an_idempotent_write(options, is_copied_again):
+    host = Mock(keys_of=lambda effect: effect[1:2])
+    log = writes.Writes(host, frozenset({key_slot(b"b")}))
+    log.followed[b"b"] = False
+    log._on_effect(b"XADD", (b"XADD b %b 1-1 idmp value" % options).split())
+    assert (b"b" in log.dirty) == is_copied_again != bool(log.forwarded)
