@@ -278,24 +278,37 @@ def _links_table(report: Report) -> Table:
     help=f"Pause the source's writes (CLIENT PAUSE), and leave them paused this long.  [default: {PAUSE_S}]",
 )
 @click.option(
+    "--allow-writable-source",
+    is_flag=True,
+    help="Promote even if the source cannot be made to refuse writes. Shut it down afterwards.",
+)
+@click.option(
     "--force", is_flag=True, help="Do not wait for the source; lose the writes that have not arrived."
 )
 @timeout_option
 @dir_option
 @json_option
-def promote_command(pause_s: int | None, force: bool, timeout_s: int, directory: Path, as_json: bool) -> None:
+def promote_command(
+    pause_s: int | None,
+    allow_writable_source: bool,
+    force: bool,
+    timeout_s: int,
+    directory: Path,
+    as_json: bool,
+) -> None:
     """Catch up with the source, stop following it, and take writes.
 
     Stop the source's clients first, or pass --pause-source. The command refuses while the source takes
-    writes, and then makes it refuse them with `min-replicas-to-write`, or warns that it cannot. It exits
-    with 1 also if the source took writes during the promotion, and with 3 if it has promoted the cluster but
-    could not check that. If it is interrupted, run it again.
+    writes. It then makes the source refuse them with `min-replicas-to-write`, and promotes nothing if that
+    fails. It exits with 1 also if the source took writes during the promotion, and with 3 if it has promoted
+    the cluster but could not check that. If it is interrupted, run it again.
 
     \b
     Examples:
         azimuth replication promote
         azimuth replication promote --pause-source
-        azimuth replication promote --force       # the source is lost
+        azimuth replication promote --allow-writable-source   # it has no CONFIG SET
+        azimuth replication promote --force                   # it is lost
     """
     if force and pause_s:
         raise click.UsageError(
@@ -313,6 +326,7 @@ def promote_command(pause_s: int | None, force: bool, timeout_s: int, directory:
                 timeout_s=timeout_s,
                 on_progress=on_progress,
                 on_cutover=on_cutover,
+                allow_writable_source=allow_writable_source,
             )
     if force or result.is_verified:
         record_unfinished(launcher, PROMOTION, None)

@@ -410,7 +410,9 @@ def test_tls_with_a_client_certificate_into_a_secured_cluster_shows_no_password(
             migration.kill_primary_zone()
             load.wait_for_more()
         outputs += [json.dumps(migration.succeed("status")), migration.events()]
-        result = migration.succeed("promote")
+        outputs.append(migration.fail("promote"))
+        assert "+config|set" in outputs[-1] and "--allow-writable-source" in outputs[-1]
+        result = migration.succeed("promote", "--allow-writable-source")
         assert result["verified"] and not result["source_refuses_writes"]
         assert any("+config|set" in warning for warning in result["warnings"])
         assert_equal_data([server.client], migration.primary_clients(ssl=True, ssl_ca_certs=ca, **login))

@@ -70,7 +70,7 @@ def test_standby_with_users_and_tls_survives_the_loss_of_a_zone_on_each_side(
 ) -> None:
     source, standby = make_cluster(shards=2, tls=True), make_cluster(shards=3, replicas=1)
     authority = str(source.launcher.directory / "tls" / "ca.crt")
-    rights = "%R~* +psync +replconf +info +cluster|nodes +client|pause +client|unpause"
+    rights = "%R~* +psync +replconf +info +cluster|nodes +client|pause +client|unpause +config|set"
     for name, access in (("app", "~* &* +@all"), ("standby", rights)):
         azimuth_json(
             source, "user", "create", name, "--access", access, "--password-file", "-", stdin=PASSWORD
@@ -92,7 +92,8 @@ def test_standby_with_users_and_tls_survives_the_loss_of_a_zone_on_each_side(
             lambda: azimuth_json(standby, "replication", "status")["state"] == "following", "it follows"
         )
         assert {link["copies"] for link in links(standby)} == {1}
-        assert azimuth_json(standby, "replication", "promote", "--pause-source")["verified"]
+        result = azimuth_json(standby, "replication", "promote", "--pause-source")
+        assert result["verified"] and result["source_refuses_writes"]
     with standby.client() as client:
         assert contents(client) == expected
         assert client.set("written", "after the promotion")

@@ -3,7 +3,7 @@
 1. Wait until the copy is complete and the lag is small.
 2. Make sure that no client writes to the source: pause it, or else observe that it is quiet.
 3. Wait until every shard has committed the source's offsets.
-4. Make the source refuse writes, if it allows that.
+4. Make the source refuse writes. If that fails, continue only with the operator's consent.
 5. Promote the shards, and check that the source has not been written to since step 2.
 
 The source's offset cannot show whether clients write, because keep-alives and expiring keys advance it too.
@@ -11,9 +11,10 @@ Its counter of changes (`rdb_changes_since_last_save`) ignores those.
 """
 
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Final, NamedTuple
 
 from azimuth.cluster.errors import AzimuthError, ConfigError
 from azimuth.cluster.migration.commands.preflight import check_hash_fields
@@ -45,7 +46,10 @@ PAUSE_LAG_MS: Final = 2_000  # the source is paused only once the lag is this sm
 SHORT_PAUSE_S: Final = 30
 CHANGE_COUNTERS: Final = ("run_id", "rdb_changes_since_last_save", "rdb_last_save_time", "rdb_saves")
 FORCE: Final = "--force promotes with the data that have arrived"
-ALLOW_WRITES: Final = "`CONFIG SET min-replicas-to-write 0` on its servers undoes that"
+ALLOW_WRITES: Final = (
+    "`CONFIG SET min-replicas-to-write 0` on its servers undoes that, with `CONFIG REWRITE` on those that "
+    "have a configuration file"
+)
 
 
 @dataclass(slots=True)
@@ -61,6 +65,27 @@ class Promotion:
     warnings: list[str] = field(default_factory=list)
 
 
+class _Refusal(NamedTuple):
+    """The outcome of the request that makes the source refuse writes."""
+
+    is_complete: bool  # all its shards refuse writes
+    may_have_begun: bool  # some of them do, or the answer is missing
+    problems: list[str]  # why it is not complete, or else why it may end
+
+    @property
+    def warnings(self) -> list[str]:
+        if self.is_complete:
+            return [f"the source refuses writes, but {problem}" for problem in self.problems]
+        cause = "; ".join(self.problems)
+        return [f"the source may still accept writes, which never arrive here, so shut it down: {cause}"]
+
+    @property
+    def note(self) -> str:
+        """The state of the source, for the message of a promotion that fails."""
+        subject = "The source refuses" if self.is_complete else "Some servers of the source may refuse"
+        return f"{subject} writes; {ALLOW_WRITES}."
+
+
 def promote(
     target: Target,
     *,
@@ -68,10 +93,12 @@ def promote(
     timeout_s: float,
     on_progress: Progress,
     on_cutover: Callable[[], None] = lambda: None,
+    allow_writable_source: bool = False,
 ) -> Promotion:
     """Catch up with the source and promote every shard. `pause_s` is how long the source's writes stay paused
     afterwards; with 0 they are not paused. `on_cutover` is called before the last check of the source.
-    Raises AzimuthError if not all shards were promoted."""
+    Raises AzimuthError if not all shards were promoted. No shard is promoted if the source cannot be made to
+    refuse writes, unless `allow_writable_source` is set."""
     primaries = target.wait_for_primaries()
     report = describe(primaries)
     if report["state"] == "promoted":
@@ -89,21 +116,24 @@ def promote(
             _catch_up(target, waiter, 0)
     on_cutover()
     cutover = _Cutover(target, waiter, pause_s, earlier)
-    goals = cutover.stop_writes_and_catch_up(on_progress)
+    with cutover.unpausing_on_error():
+        goals = cutover.stop_writes_and_catch_up(on_progress)
+        omitted = omission_warnings(describe(target.primaries()))
+        refusal = _stop_source(target, on_progress)
+        if not (refusal.is_complete or allow_writable_source):
+            raise _writable_source_error(refusal)
     behind = [it for it in earlier if not has_reached(primaries[it].replication.sources, goals)]
-    omitted = omission_warnings(describe(target.primaries()))
-    refuses_writes, refusal_warnings = _stop_source(target, on_progress)
     try:
         after = _promote_shards(target, report["id"], on_progress, force=False)
         primaries = _wait_for_promoted(target)
     except BaseException as error:
-        if refuses_writes:
-            error.add_note(f"The source refuses writes; {ALLOW_WRITES}.")
-        elif pause_s:
+        if refusal.may_have_begun:
+            error.add_note(refusal.note)
+        if pause_s and not refusal.is_complete:
             error.add_note(f"The source stays paused for up to {pause_s} s.")
         raise
     result = Promotion(
-        describe(primaries), paused_until=cutover.paused_until, source_refuses_writes=refuses_writes
+        describe(primaries), paused_until=cutover.paused_until, source_refuses_writes=refusal.is_complete
     )
     if problem := source_problem(after):
         result.warnings.append(f"the source could not be checked for writes during the promotion: {problem}")
@@ -120,7 +150,7 @@ def promote(
             "source has taken since"
         )
     result.is_verified = not (result.warnings or result.missed_writes)
-    result.warnings += [*omitted, *refusal_warnings]
+    result.warnings += [*omitted, *refusal.warnings]
     return result
 
 
@@ -133,24 +163,45 @@ def promote_by_force(target: Target, on_progress: Progress) -> Promotion:
     if before["state"] == "promoted":
         return Promotion(before, was_needed=False)
     _check_promotable(before, primaries, force=True)
-    refuses_writes, refusal_warnings = _stop_source(target, on_progress)
-    _promote_shards(target, before["id"], on_progress, force=True)
+    refusal = _stop_source(target, on_progress)
+    try:
+        _promote_shards(target, before["id"], on_progress, force=True)
+    except BaseException as error:
+        if refusal.may_have_begun:
+            error.add_note(refusal.note)
+        raise
     known = "" if before["lag_bytes"] is None else f" (at the last contact: {lag_text(before)})"
     warning = f"writes that had not arrived from the source are missing{known}"
     warnings = [warning, *filter(None, [before["incomplete_data"]]), *omission_warnings(before)]
     after = describe(target.wait_for_primaries())
-    return Promotion(after, source_refuses_writes=refuses_writes, warnings=warnings + refusal_warnings)
+    return Promotion(after, source_refuses_writes=refusal.is_complete, warnings=warnings + refusal.warnings)
 
 
-def _stop_source(target: Target, on_progress: Progress) -> tuple[bool, list[str]]:
-    """Make the source refuse writes. Returns whether all its shards do, and the warnings about that."""
+def _stop_source(target: Target, on_progress: Progress) -> _Refusal:
+    """Try to make the source refuse writes."""
     on_progress("making the source refuse writes")
-    reply = target.source(admin_pb2.SourceRequest(refuse_writes=True))
+    try:
+        reply = target.source(admin_pb2.SourceRequest(refuse_writes=True))
+    except (KeyboardInterrupt, SystemExit) as error:
+        error.add_note(_Refusal(is_complete=False, may_have_begun=True, problems=[]).note)
+        raise
     problems = list(dict.fromkeys(filter(None, (server.refusal_problem for server in reply.servers))))
-    if reply.servers and all(server.refuses_writes for server in reply.servers):
-        return True, [f"the source refuses writes, but {problem}" for problem in problems]
+    refusing = [server.refuses_writes for server in reply.servers]
+    if refusing and all(refusing):
+        return _Refusal(is_complete=True, may_have_begun=True, problems=problems)
     cause = source_problem(reply) or "; ".join(problems) or "this cluster's nodes are too old to stop it"
-    return False, [f"the source may still accept writes, which never arrive here, so shut it down: {cause}"]
+    return _Refusal(is_complete=False, may_have_begun=any(refusing) or not reply.accepted, problems=[cause])
+
+
+def _writable_source_error(refusal: _Refusal) -> ConfigError:
+    error = ConfigError(
+        "the source cannot be made to refuse writes, so a forgotten client could write there and the write "
+        f"would never arrive here: {'; '.join(refusal.problems)}. If the source never allows CONFIG SET, as "
+        "with a managed service, pass --allow-writable-source, and shut the source down afterwards"
+    )
+    if refusal.may_have_begun:
+        error.add_note(refusal.note)
+    return error
 
 
 def _check_promotable(report: Report, primaries: Primaries, *, force: bool) -> None:
@@ -216,23 +267,28 @@ class _Cutover:
 
     def stop_writes_and_catch_up(self, on_progress: Progress) -> Goals:
         """Return the state of the source once it takes no writes and all shards have reached it. Raises
-        AzimuthError otherwise, after ending the source's pause unless a shard is already promoted."""
+        AzimuthError otherwise."""
+        for _ in range(QUIET_TRIES):
+            on_progress("pausing the source" if self._pause_s else "checking that the source is quiet")
+            goals = self._read_source(min(self._pause_s, SHORT_PAUSE_S))
+            if not self._pause_s:
+                time.sleep(QUIET_S)
+                if was_written(goals, self._read_source(0)):
+                    continue
+            if self._wait_for(goals) and not was_written(goals, self._read_source(self._pause_s)):
+                return goals
+        raise ConfigError(
+            "clients still write to the source, and their writes would be lost: stop them first, or "
+            "pass --pause-source"
+            if not self._pause_s
+            else "the source took writes although it was paused: stop its clients first"
+        )
+
+    @contextmanager
+    def unpausing_on_error(self) -> Iterator[None]:
+        """End the source's pause if the block fails, unless a shard is already promoted."""
         try:
-            for _ in range(QUIET_TRIES):
-                on_progress("pausing the source" if self._pause_s else "checking that the source is quiet")
-                goals = self._read_source(min(self._pause_s, SHORT_PAUSE_S))
-                if not self._pause_s:
-                    time.sleep(QUIET_S)
-                    if was_written(goals, self._read_source(0)):
-                        continue
-                if self._wait_for(goals) and not was_written(goals, self._read_source(self._pause_s)):
-                    return goals
-            raise ConfigError(
-                "clients still write to the source, and their writes would be lost: stop them first, or "
-                "pass --pause-source"
-                if not self._pause_s
-                else "the source took writes although it was paused: stop its clients first"
-            )
+            yield
         except (AzimuthError, KeyboardInterrupt, SystemExit) as error:
             if self._promoted:  # these shards would never get a write that the source takes from now on
                 error.add_note(
@@ -286,7 +342,7 @@ class _Cutover:
         if not self._may_be_paused:
             return ""
         if self._target.source(admin_pb2.SourceRequest(unpause=True)).accepted:
-            return ", and the source takes writes"
+            return ", and the source is no longer paused"
         return (
             "" if self.paused_until is None else ". The source may still be paused: run CLIENT UNPAUSE on it"
         )

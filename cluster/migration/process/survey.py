@@ -112,7 +112,8 @@ async def _output_buffer_limit(server: Server) -> str:
 
 
 async def _stop_writes(discovery: Discovery, primary: Server, found: admin_pb2.SourceServer) -> None:
-    """Make `primary` refuse writes, also after its restart or failover, and record the outcome in `found`."""
+    """Make `primary` refuse writes, also after its restart or failover, and record the outcome in `found`.
+    Raises SourceError if the outcome is unknown."""
 
     async def stop_replica(address: Address) -> str:
         try:
@@ -132,6 +133,8 @@ async def _stop_writes(discovery: Discovery, primary: Server, found: admin_pb2.S
             found.refusal_problem = "; ".join(filter(None, problems))
             await primary.connection.call("CONFIG", "REWRITE")
     except SourceError as error:
+        if not (found.refuses_writes or isinstance(error, SourceRefused)):
+            raise
         found.refusal_problem = f"a restart ends that ({error})" if found.refuses_writes else str(error)
 
 

@@ -82,8 +82,8 @@ def target(monkeypatch):
     return ScriptedTarget()
 
 
-def run(target, pause_s=0):
-    return promote(target, pause_s=pause_s, timeout_s=0.01, on_progress=lambda text: None)
+def run(target, pause_s=0, **options):
+    return promote(target, pause_s=pause_s, timeout_s=0.01, on_progress=lambda text: None, **options)
 
 
 def test_expiring_keys_do_not_count_as_writes(target):
@@ -108,11 +108,43 @@ def test_source_refuses_writes_before_the_first_shard_is_promoted(target, force)
     assert (promote_by_force(target, lambda text: None) if force else run(target)).source_refuses_writes
 
 
-def test_source_that_cannot_be_stopped_is_named_in_a_warning(target):
+def test_source_that_cannot_be_made_to_refuse_writes_needs_consent(target):
     target.config_error = "db:1 refuses CONFIG SET"
-    result = run(target)
+    with pytest.raises(AzimuthError, match=r"db:1 refuses CONFIG SET.*--allow-writable-source") as caught:
+        run(target, pause_s=600)
+    assert caught.value.__notes__ == ["Nothing was promoted, and the source is no longer paused"]
+    assert set(target.states.values()) == {"following"} and not target.is_paused
+    result = run(target, pause_s=600, allow_writable_source=True)
     assert result.is_verified and not result.source_refuses_writes
     assert result.warnings[-1].endswith("so shut it down: db:1 refuses CONFIG SET")
+
+
+@pytest.mark.parametrize("outcome", ["one of two shards", "no answer", "interrupted"])
+def test_failed_promotion_reports_that_a_part_of_the_source_may_refuse_writes(target, outcome):
+    def source(request=admin_pb2.SourceRequest()):  # noqa: B008  # never changed
+        reply = ScriptedTarget.source(target, request)
+        if not request.refuse_writes:
+            return reply
+        if outcome == "interrupted":
+            raise KeyboardInterrupt
+        reply.servers.add(refusal_problem="db:2 refuses CONFIG SET")
+        return admin_pb2.SourceReply(reason="db:2 does not answer") if outcome == "no answer" else reply
+
+    target.source = source
+    with pytest.raises((AzimuthError, KeyboardInterrupt)) as caught:
+        run(target)
+    assert "may refuse writes; `CONFIG SET min-replicas-to-write 0`" in caught.value.__notes__[0]
+    assert set(target.states.values()) == {"following"}
+
+
+def test_failed_forced_promotion_reports_that_the_source_refuses_writes(target):
+    def fail():
+        raise AzimuthError("it has no primary")
+
+    target.after_promoting = fail
+    with pytest.raises(AzimuthError) as caught:
+        promote_by_force(target, lambda text: None)
+    assert caught.value.__notes__[-1].startswith("The source refuses writes")
 
 
 def test_write_during_the_promotion_is_reported(target):
@@ -138,7 +170,7 @@ def test_source_is_unpaused_if_the_shards_do_not_catch_up(target):
     readings, target.before_reading_source = [], get_stuck_when_paused
     with pytest.raises(AzimuthError, match="no progress") as caught:
         run(target, pause_s=600)
-    assert caught.value.__notes__ == ["Nothing was promoted, and the source takes writes"]
+    assert caught.value.__notes__ == ["Nothing was promoted, and the source is no longer paused"]
     assert not target.is_paused
 
 
