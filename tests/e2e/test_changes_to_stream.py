@@ -260,7 +260,7 @@ def test_example_keeps_a_table_exact_through_a_kill_a_failover_and_a_scale_out(
         wait_until(lambda: write() or follows(), "the consumer follows the stream")
         # Only a copy of all orders would delete this row, and such a copy would hide a missed change.
         connection.execute("INSERT INTO orders VALUES ('witness', '{}')")
-        for words in (("failover", "0001"), ("shard", "add")):
+        for words in (("failover", "0001"), ("shard", "add"), ("slots", "rebalance")):
             running = pool.submit(azimuth, cluster, *words)
             turn = 0
             while (turn := turn + 1) < 300 or not wait([running], 0.01).done:
@@ -270,9 +270,10 @@ def test_example_keeps_a_table_exact_through_a_kill_a_failover_and_a_scale_out(
                     consumer.kill()
                     consumer = start_consumer()
             running.result()
-        wait_until(lambda: is_exact(witness={}), "the table equals the orders")
-        assert client.dbsize(target_nodes="primaries") > 50
         client.nodes_manager.initialize()
+        wait_until(lambda: is_exact(witness={}), "the table equals the orders")
         home = client.get_node_from_key(STREAM)
-        client.flushall(target_nodes=[node for node in client.get_primaries() if node.name != home.name])
+        (other,) = [node for node in client.get_primaries() if node.name != home.name]
+        assert client.dbsize(target_nodes=other) > 20
+        client.flushall(target_nodes=other)
         wait_until(is_exact, "the table follows a shard's flush")
