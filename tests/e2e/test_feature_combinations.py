@@ -334,7 +334,10 @@ def test_standby_of_an_archiving_cluster_gets_its_indexes_and_sees_it_as_quiet(c
         with cluster.client() as client:
             client.flushall()
         fill(call_source)
-        assert azimuth_json(standby, "replication", "promote")["verified"]
+        try:
+            assert azimuth_json(standby, "replication", "promote")["verified"]
+        finally:  # later tests write to the shared source
+            azimuth_json(cluster, "parameters", "set", "min-replicas-to-write", "0")
         assert read_all(call) == read_all(call_source)
 
 

@@ -162,6 +162,7 @@ def test_lost_backlog_is_reported_and_copied_again_with_a_new_password(sharded):
         assert report["id"] == started["id"]
         assert all("backlog no longer reaches" in source["copy_reason"] for source in sharded.sources())
         assert "backlog no longer reaches" in sharded.events()
+        server.call("ACL", "SETUSER", "sync", "+config|get", "+config|set", "+config|rewrite")
         sharded.promote_and_compare(server)
 
 
