@@ -67,6 +67,11 @@ PROMISES = {
         "e2e/test_standby.py::test_standby_resumes_after_a_power_cut_and_keeps_what_older_disks_lack",
         "value_types/test_transfers.py::test_cluster_imports_saves_and_restores_every_value",
     ),
+    "The change feed and undo": (
+        "e2e/test_changes.py::test_compacted_log_is_read_from_the_archive_or_is_an_error",
+        "e2e/test_undo.py::test_write_just_before_the_transaction_is_never_overwritten",
+        "e2e/test_undo.py::test_fault_after_the_watch_loses_neither_the_undo_nor_a_later_write",
+    ),
 }
 
 PAST_LOSSES = {
