@@ -466,6 +466,7 @@ class LiveRun:
             self._application.start(cluster, self._set_phase)
             if self._preloaded is not None and self._application.has_deleted_keys():
                 self._preloaded.load()
+        self._before_clients(cluster)
         workers.start()
         self._set_phase("waiting for the clients")
         workers.wait_first_acks(FIRST_ACK_TIMEOUT_S * slowness())
@@ -514,6 +515,9 @@ class LiveRun:
         record.violations += [Violation(BUG, "", text) for text in cluster.commands.crashes]
         record.removed_us = cluster.removed_us
         record.versions = versions(watch.answers)
+
+    def _before_clients(self, cluster: LiveCluster) -> None:
+        """Do nothing. A subclass can read the preloaded keys here, while nobody writes."""
 
     def _run_steps(self, scene: LiveScene, cluster: LiveCluster, record: Record, end_us: int) -> None:
         """Run the scenario's steps until `end_us`, and longer if they are not over by then."""

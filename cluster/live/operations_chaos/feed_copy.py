@@ -146,12 +146,12 @@ class FeedCopy:
         waiter = SystemClock().waiter(TIMEOUT_S, poll_s=0.01, error=AzimuthError)
         left: set[bytes] | None = None
         while left is None or left:
+            primaries = self._cluster.primaries_by_slot()  # first, so that few keys change around the read
             for change in self._catch_up():  # one that reads a missing key writes wrong values
                 if left and not self._is_complete and not left.isdisjoint(change.arguments):
                     left.update(change.keys)
             trouble = "clients keep changing them"
             try:
-                primaries = self._cluster.primaries_by_slot()
                 if len(primaries) < SLOT_COUNT:
                     raise Lost("a shard has no primary")
                 keys = self._all_keys(primaries) if left is None else left

@@ -30,6 +30,7 @@ from azimuth.cluster.control.slowness import SystemClock
 from azimuth.cluster.errors import AzimuthError
 from azimuth.cluster.live.chaos import WORKLOADS
 from azimuth.cluster.live.clients.oplog import now_us
+from azimuth.cluster.live.clients.workers import Workers
 from azimuth.cluster.live.harness.cluster import FaultTools, LiveCluster
 from azimuth.cluster.live.harness.result import CommandRun, Record
 from azimuth.cluster.live.operations_chaos.consistent_cuts import CutCheck
@@ -37,7 +38,7 @@ from azimuth.cluster.live.operations_chaos.feed_copy import FeedCopy
 from azimuth.cluster.live.operations_chaos.final_restore import FinalRestore, read_functions
 from azimuth.cluster.live.operations_chaos.goals import FIRST_SHARD, ClusterState, NoEvidence
 from azimuth.cluster.live.operations_chaos.plan import PASSWORD_FILE, REPLICAS, SHARDS, Command, Plan, Task
-from azimuth.cluster.live.scenario_run import LiveRun, LiveScene
+from azimuth.cluster.live.scenario_run import LiveRun, LiveScene, StatusWatch
 from azimuth.cluster.scenario.result.verdict import Check, Verdict
 from azimuth.cluster.scenario.schema import ClusterPart, Scenario, Step
 from azimuth.cluster.scenario.steps import StepRunner
@@ -184,19 +185,27 @@ class OperationsRun(LiveRun):
     def _fault_tools(self, netns: bool) -> FaultTools:
         return replace(super()._fault_tools(netns), proxy=True, shim=True, frequent_snapshots=True)
 
+    def _run_phases(self, cluster: LiveCluster, workers: Workers, watch: StatusWatch, record: Record) -> None:
+        with closing(FeedCopy(cluster, self.seed)) as self._copy:
+            super()._run_phases(cluster, workers, watch, record)
+
+    def _before_clients(self, cluster: LiveCluster) -> None:
+        self._set_phase("copying the keys for the change feed")
+        self._copy.start()
+        self._add_event("a copy of the keys follows the change feed")
+
     def _run_steps(self, scene: LiveScene, cluster: LiveCluster, record: Record, end_us: int) -> None:
         def on_end(run: CommandRun) -> None:
             record.commands.append(run)
             self._add_event(str(run))
 
         operator, plan = Operator(cluster, on_end), Plan(self.seed, cluster.topology)
-        copy = FeedCopy(cluster, self.seed)
+        copy = self._copy
         chance, count, problem = random.Random(f"keys {self.seed}"), 0, ""
         cluster.has_operator = True
         cuts = CutCheck(cluster.launcher.directory.parent, cluster.primaries_by_slot, cluster.security)
         with closing(cuts), ThreadPoolExecutor() as pool:
             try:
-                end_us += self._start_copy(copy)
                 while now_us() < end_us:
                     count += 1
                     self._set_phase(f"step {count}")
@@ -223,13 +232,6 @@ class OperationsRun(LiveRun):
         verdict = Verdict.HELD if copy.comparisons else Verdict.NOT_VERIFIED
         found = f"{copy.changes:,} changes, {copy.comparisons} comparisons"
         record.extra_checks.append(Check("feed", "the change feed gives a copy of all data", verdict, found))
-
-    def _start_copy(self, copy: FeedCopy) -> int:
-        """Start the copy that follows the change feed, and return how many microseconds that took."""
-        began_us = now_us()
-        self._set_phase("copying the keys for the change feed")
-        copy.start()
-        return now_us() - began_us
 
     def _compare_copy(self, copy: FeedCopy) -> None:
         try:
