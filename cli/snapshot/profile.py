@@ -1,14 +1,10 @@
 """The messages about the users and settings that a restore takes from its backup."""
 
-from typing import TYPE_CHECKING
-
 from azimuth.cli.options import BACKUP_PARTS
 from azimuth.cli.snapshot.stores import warn
+from azimuth.cluster.backups.profile import NO_PASSWORD, ClusterProfile
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.errors import counted
-
-if TYPE_CHECKING:
-    from azimuth.cluster.backups.profile import ClusterProfile
 
 
 def warn_if_missing(what: str, profile: ClusterProfile) -> None:
@@ -30,4 +26,6 @@ def describe_kept(profile: ClusterProfile, launcher: Launcher, *, is_new: bool) 
         lines.append(f"clients must trust {launcher.config.tls_in(launcher.directory) / 'ca.crt'}")
     if count := sum(user.by_token for user in profile.access.admitted().values()):
         lines.append(f"a backup has no IAM keys: `azimuth iam` makes one for {counted(count, 'user')}")
+    if names := [name for name, user in profile.access.admitted().items() if user.passwords == NO_PASSWORD]:
+        lines.append(f"an export has no passwords: `azimuth user update` sets one for {', '.join(names)}")
     return lines

@@ -1,6 +1,6 @@
 """The profile of a cluster: everything besides the data that a backup holds and a restore keeps. Pure.
 
-It has the hashes of passwords, so an encrypted backup encrypts it, and an export leaves it out. It has no
+It has the hashes of passwords, so an encrypted backup encrypts it, and an export leaves them out. It has no
 certificates and no IAM keys, because their secrets never leave the cluster.
 """
 
@@ -23,6 +23,7 @@ from azimuth.cluster.shard.settings import Values
 
 PARAMETERS: Final = (PARAMETER_PREFIX, ALLOWED_COMMANDS, AUTO_HANDOVER)  # prefixes of settings
 _STORED_SETTINGS: Final = (*PARAMETERS, NETWORK_ALLOW, STORE_PREFIX)
+NO_PASSWORD: Final = ("0" * 64,)  # the hashes of a user whom no password logs in
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,6 +53,14 @@ class ClusterProfile:
 
     def settings_with(self, *prefixes: str) -> dict[str, str]:
         return {name: value for name, value in self.settings.items() if name.startswith(prefixes)}
+
+    def without_passwords(self) -> ClusterProfile:
+        """Return the profile for an export. Its users stay, so that a restore still requires a login."""
+        users = {
+            name: replace(user, passwords=NO_PASSWORD) if user.passwords and not user.by_token else user
+            for name, user in self.access.users.items()
+        }
+        return replace(self, access=replace(self.access, users=users))
 
     def without(self, parts: Collection[str]) -> ClusterProfile:
         """Return the profile without the `parts` that `azimuth snapshot restore --without` names."""

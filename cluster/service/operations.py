@@ -397,13 +397,15 @@ def make_snapshot(task: Task) -> None:
         return  # the snapshot finished, but the service died before recording that
     with launcher.admin() as admin:
         encryption = task.arguments.get("encryption") or ""
-        create_set(store, name, launcher, admin, task.report, datetime.now(UTC), encryption)
+        made = create_set(store, name, launcher, admin, task.report, datetime.now(UTC), encryption)
+    if not made.is_consistent_cut:
+        task.warn(f"Snapshot {name} is not a consistent cut, because some nodes run an earlier release.")
     task.record_settings()
 
 
 def copy_snapshot(task: Task) -> None:
     """Copy a snapshot. The task argument `source` names the original, and `snapshot` names the copy. The
-    optional argument `to` names another store for the copy, and `encryption` a master key for it."""
+    optional argument `to` names another store to export the copy to, and `encryption` a master key for it."""
     store = open_repository(str(task.registry.snapshots))
     target = open_repository(task.arguments["to"]) if task.arguments.get("to") else store
     source = load_set(store, task.arguments["source"])
@@ -420,6 +422,7 @@ def copy_snapshot(task: Task) -> None:
         task.arguments["snapshot"],
         task.report,
         encryption=task.arguments.get("encryption") or "",
+        is_export=bool(task.arguments.get("to")),
     )
 
 

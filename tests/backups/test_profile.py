@@ -5,13 +5,14 @@ from dataclasses import replace
 
 import pytest
 
+from azimuth.cli.snapshot.profile import describe_kept
 from azimuth.cluster.access.acl import Access, User, change
 from azimuth.cluster.backups.commands.catalog import copy_set, decode_set, export_set, load_set, no_report
 from azimuth.cluster.backups.commands.create import create_set
 from azimuth.cluster.backups.commands.data_files import unseal
 from azimuth.cluster.backups.commands.restore.protection import merged_users, options_with
 from azimuth.cluster.backups.commands.snapshot_profile import open_profile
-from azimuth.cluster.backups.profile import ClusterProfile
+from azimuth.cluster.backups.profile import NO_PASSWORD, ClusterProfile
 from azimuth.cluster.control.local.up import UpOptions, check_provider
 from azimuth.cluster.errors import ConfigError, SnapshotInvalid
 from tests.backups.fake_nodes import NOW, FakeNodes, make_launcher
@@ -62,6 +63,19 @@ def test_password_hashes_are_encrypted_in_a_snapshot_and_its_copy_and_absent_fro
     export_set(store, "it", tmp_path / "export", no_report)
     exported = sorted(path.read_bytes() for path in (tmp_path / "export").iterdir())
     assert exported == [b"data of shard 0001", b"data of shard 0002"]
+
+
+def test_unencrypted_export_to_a_bucket_has_no_password_hashes_and_still_requires_a_login(store, tmp_path):
+    take(store, tmp_path)
+    assert open_profile(copy_set(store, "it", store, "copy", no_report)).access == USERS
+    copy_set(store, "it", store, "export", no_report, is_export=True)
+    profile = open_profile(load_set(store, "export"))
+    assert HASH.encode() not in profile.access.encode()
+    assert profile.access.admitted() == {"app": replace(APP, passwords=NO_PASSWORD)}
+    assert "sets one for app" in describe_kept(profile, None, is_new=False)[-1]
+    provider = provider_in(tmp_path)
+    encrypted = copy_set(store, "it", store, "encrypted", no_report, encryption=provider, is_export=True)
+    assert open_profile(encrypted).access == USERS
 
 
 def test_snapshot_without_a_profile_is_restored_with_the_key_that_opens_it(store, tmp_path):

@@ -114,7 +114,7 @@ def test_restore_to_a_time_has_the_users_of_that_time(make_cluster, short_path):
                 assert_has_taken_over(new)
 
 
-def test_running_cluster_gains_the_users_before_the_data(make_cluster, short_path, monkeypatch):
+def test_running_cluster_gains_users_and_network_rules_before_the_data(make_cluster, short_path, monkeypatch):
     old = protected(make_cluster, short_path, tls=True, encrypt=f"file:{short_path / 'master.keys'}")
     azimuth(old, "snapshot", "create", "nightly")
     azimuth(old, "down")
@@ -123,9 +123,17 @@ def test_running_cluster_gains_the_users_before_the_data(make_cluster, short_pat
     assert "--without encryption" in refusal(*words)
     assert "--without tls" in refusal(*words, "--without", "encryption")
     words += ("--without", "encryption", "--without", "tls")
+    own_addresses = run.Target.own_addresses
+
+    def addresses_of_another_host(target):
+        assert own_addresses(target) == {"127.0.0.1"}
+        return {"192.0.2.7"}
+
+    monkeypatch.setattr(run.Target, "own_addresses", addresses_of_another_host)
 
     def fail(*arguments):
         assert_refuses_strangers(new)
+        assert effective_config(new).network_allow == ("10.1.0.0/16", "192.0.2.7/32")
         raise RestoreFailed("the disk is full")
 
     with monkeypatch.context() as patch:

@@ -45,6 +45,7 @@ from azimuth.cluster.backups.commands.store import (
     SnapshotRepository,
     StoreError,
 )
+from azimuth.cluster.backups.profile import decode_profile
 from azimuth.cluster.control.local.processes import uninterrupted
 from azimuth.cluster.errors import ConfigError, SnapshotInvalid
 from azimuth.cluster.shard.routing.slots import check_coverage, parse_slot_range
@@ -567,11 +568,13 @@ def copy_set(
     report: Report,
     provider: str = "",
     encryption: str = "",
+    *,
+    is_export: bool = False,
 ) -> SnapshotSet:
     """Copy a snapshot to `new_name` in the same or another store, verifying all its data.
 
     `encryption` names a key provider with which to re-encrypt the copy. By default the copy keeps the
-    original's key.
+    original's key. With `is_export`, a copy that is not encrypted gets no password hashes.
 
     `provider` is the trusted key provider for decrypting the original. For security, no other key command is
     run.
@@ -590,9 +593,12 @@ def copy_set(
         if key is not None and not encryption and (latest := load_set(source, name)).pieces == found.pieces:
             key = latest.key  # the master key may have been rotated meanwhile
         copied = replace(found, name=new_name, key=key, pieces=pieces)
-        if encryption and found.profile is not None:
-            text = seal(unseal(found.profile.text, keys), new_keys)
-            copied = replace(copied, profile=replace(found.profile, text=text))
+        drops_passwords = is_export and key is None
+        if (encryption or drops_passwords) and found.profile is not None:
+            data = unseal(found.profile.text, keys)
+            if drops_passwords:
+                data = decode_profile(data, "").without_passwords().encode()
+            copied = replace(copied, profile=replace(found.profile, text=seal(data, new_keys)))
         publish(target, copied)
     return copied
 

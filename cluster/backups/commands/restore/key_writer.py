@@ -194,6 +194,11 @@ class Target:
         """Return the memory that the engine of the fullest shard uses."""
         return max(int(self._ask(shard, [("INFO", "memory")])[0]["used_memory"]) for shard in self._links)
 
+    def own_addresses(self) -> set[str]:
+        """Return the IP addresses from which the shards see the restore connect, also behind a NAT."""
+        lines = (self._ask(shard, [("CLIENT", "INFO")])[0].decode() for shard in self._links)
+        return {line.split(" addr=")[1].split()[0].rpartition(":")[0].strip("[]") for line in lines}
+
     def missing_libraries(self, functions: dict[str, bytes]) -> dict[str, bytes]:
         """Return the libraries among `functions` that the cluster did not have when it was found empty."""
         return dict(functions.items() - self._libraries_before.items())

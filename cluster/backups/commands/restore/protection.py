@@ -3,9 +3,10 @@
 1. A new cluster has encryption and TLS from its first start. An existing one that lacks them is refused.
 2. Logins are required before any data arrive. The restore cannot know a password of the backup's users, so it
    logs in as a temporary user. In a new cluster that is the only user until everything else is restored.
-3. Settings follow the data, so that no network rule locks the restore out, and no memory limit evicts keys
-   before they are verified.
-4. An existing cluster keeps the users and settings that it has, and gains the others.
+3. An existing cluster also gets the network rules before any data, with a temporary rule for the restore's
+   address. A new cluster listens only on loopback.
+4. Other settings follow the data, so that no memory limit evicts keys before they are verified.
+5. An existing cluster keeps the users and settings that it has, and gains the others.
 """
 
 import hashlib
@@ -29,7 +30,9 @@ from azimuth.cluster.front.commands.parameters import MAXMEMORY
 from azimuth.cluster.node.setting_names import NETWORK_ALLOW, PARAMETER_PREFIX
 from azimuth.cluster.operations.settings import NodeSettings
 from azimuth.cluster.runtime.settings.stores import is_inside, remembered_stores, store_setting
+from azimuth.cluster.shard.settings import SettingsRecord
 from azimuth.cluster.system.config import ClusterConfig
+from azimuth.cluster.system.security.allowlist import Admitted, checked_network, sorted_networks
 
 
 def options_with(options: UpOptions, profile: ClusterProfile, shards: int) -> UpOptions:
@@ -128,6 +131,43 @@ def gaining_users(launcher: Launcher, backup: Access, login: Login | None) -> It
     replace_users(launcher, lambda current: _excluding(current, login))
 
 
+@contextmanager
+def gaining_network_rules(
+    launcher: Launcher, target: Target, profile: ClusterProfile, *, is_source: bool
+) -> Iterator[None]:
+    """Give an existing cluster without network rules those of `profile`, and also allow the restore's own
+    addresses until the `with` block succeeds. `is_source` is whether the backup is of this cluster, whose
+    rules must not come back if it has removed them."""
+    rules = profile.settings.get(NETWORK_ALLOW)
+    if rules is None or launcher.config.durability == "async":
+        yield
+        return
+    admitted = Admitted(rules.split())
+    own = [checked_network(it) for it in target.own_addresses() if it not in admitted]
+    widened, record = " ".join(sorted_networks([*rules.split(), *own])), _newest_settings(launcher)
+    has_own_rules = NETWORK_ALLOW in (record.changes if is_source else record.values)
+    if has_own_rules and record.values.get(NETWORK_ALLOW) != widened:  # a failed restore leaves `widened`
+        yield
+        return
+    change_settings(launcher, lambda values: {NETWORK_ALLOW: widened})
+    try:
+        yield
+    except BaseException as why:
+        why.add_note("The backup's network rules stay, and allow this host too: see `azimuth network list`.")
+        raise
+    if own:
+        change_settings(
+            launcher, lambda values: {NETWORK_ALLOW: rules} if values.get(NETWORK_ALLOW) == widened else {}
+        )
+
+
+def _newest_settings(launcher: Launcher) -> SettingsRecord:
+    with launcher.admin() as admin:
+        nodes = NodeSettings(launcher, admin)
+        nodes.survey()
+    return nodes.newest()
+
+
 def _stores_with_same_key(launcher: Launcher, profile: ClusterProfile) -> dict[str, str]:
     """Return the identity of each store whose backups need the master key of the restored cluster, so that
     a rotation must reach it. A store in that cluster's directory is left out, because it starts anew."""
@@ -150,10 +190,8 @@ def gain_settings(launcher: Launcher, target: Target, profile: ClusterProfile, s
     wanted |= {store_setting(place): it for place, it in _stores_with_same_key(launcher, profile).items()}
     if not wanted or launcher.config.durability == "async":
         return
-    with launcher.admin() as admin:
-        nodes = NodeSettings(launcher, admin)
-        nodes.survey()
-    wanted = {name: value for name, value in wanted.items() if name not in nodes.newest().changes}
+    changed = _newest_settings(launcher).changes
+    wanted = {name: value for name, value in wanted.items() if name not in changed}
     limit = wanted.get(PARAMETER_PREFIX + MAXMEMORY, "")
     try:
         is_limited = limit.isdecimal() and len(launcher.topology.shards) < source_shards

@@ -368,8 +368,11 @@ def restore_sources(
 def _has_newer_users(launcher: Launcher, sources: Sequence[Source], backup: Access) -> bool:
     """Return whether the target is the backup's own cluster, and has not lost its users. Those that it has
     deleted since the backup must not come back."""
-    is_source = any(it.manifest and it.manifest.cluster_id == launcher.topology.cluster_id for it in sources)
-    return is_source and read_access(launcher).version >= backup.version
+    return _is_source(launcher, sources) and read_access(launcher).version >= backup.version
+
+
+def _is_source(launcher: Launcher, sources: Sequence[Source]) -> bool:
+    return any(it.manifest and it.manifest.cluster_id == launcher.topology.cluster_id for it in sources)
 
 
 def _restore_to_running_cluster(
@@ -384,13 +387,15 @@ def _restore_to_running_cluster(
 ) -> None:
     mark, loading = RestoreMark(launcher, mark_of(sources)), None
     primaries = plan(launcher, sum(source.size for source in sources)) if may_pause else {}
-    with Target(launcher, login) as target, ExitStack() as files:
+    with Target(launcher, login) as target, ExitStack() as stack:
         target.learn_owners(launcher)
         indexes = IndexRestore(target, read_indexes(target, sources, report))
         if primaries and not indexes.target_has_indexes:
-            directory = files.enter_context(TemporaryDirectory(prefix="azimuth-restore-"))
+            directory = stack.enter_context(TemporaryDirectory(prefix="azimuth-restore-"))
             loading = Loading(launcher, target, primaries, Path(directory), mark)
         target.check_empty()  # a cluster that has other data must never be marked
+        is_source = _is_source(launcher, sources)
+        stack.enter_context(protection.gaining_network_rules(launcher, target, profile, is_source=is_source))
         with mark.while_restoring(
             lambda: target.may_hold_restored_keys or bool(loading and loading.in_doubt)
         ):
@@ -449,7 +454,7 @@ def _restore_to_new_cluster(
                 fill(target, sources, done, report)
             indexes.finish()
         protection.gain_settings(launcher, target, profile, len(sources))
-        if profile.access.users:
+        if profile.access.users or login is not None:
             has_admitted_clients = True
             protection.replace_users(launcher, lambda current: profile.access)
 
