@@ -37,6 +37,9 @@ class Shard:
     def is_serving(self):
         return self.serves
 
+    def read_refusal(self):
+        return ""
+
     def own_slots(self):
         return self.slots
 
