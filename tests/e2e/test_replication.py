@@ -280,7 +280,8 @@ def test_promotion_makes_the_source_and_its_replica_refuse_writes(sharded):
 
 def test_start_and_promote_that_reached_one_shard_are_finished_by_running_them_again(sharded, tmp_path):
     target = Target(sharded.cluster.launcher, sharded.cluster.admin)
-    with source_server(valkey_binary()) as server:
+    # A keep-alive would move the offset past the first promoted shard, which makes the result unverified.
+    with source_server(valkey_binary(), "--repl-ping-replica-period", "3600") as server:
         fill(server.client, 10)
         request = plan_start(target, parse_url(server.url)).request
         target.change("0001", request)
