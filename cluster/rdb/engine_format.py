@@ -38,6 +38,7 @@ class EngineFormat(NamedTuple):
 
 
 DEFAULT_FORMAT: Final = EngineFormat(VALKEY_VERSION, ListpackForm.ANY)  # until an engine has been probed
+REDIS_8_8_FORMAT: Final = EngineFormat(14, ListpackForm.UNPADDED)
 
 
 # For servers that cannot be probed: the first release with each format. Valkey 9.1.3 has a fix for old data.
@@ -54,7 +55,7 @@ _RELEASES: Final = {
         (7, 2, 0): EngineFormat(COMMON_VERSION, ListpackForm.PADDED),
         (7, 4, 0): EngineFormat(12, ListpackForm.PADDED),
         (8, 6, 0): EngineFormat(13, ListpackForm.PADDED),
-        (8, 8, 0): EngineFormat(14, ListpackForm.UNPADDED),
+        (8, 8, 0): REDIS_8_8_FORMAT,
     },
 }
 _RELEASE: Final = re.compile(r"(valkey|redis)[ -](\d{1,4})\.(\d{1,4})\.(\d{1,4})", re.IGNORECASE)

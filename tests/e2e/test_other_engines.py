@@ -2,6 +2,7 @@
 
 import random
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 import pytest
 import redis
@@ -136,3 +137,21 @@ def test_exports_and_followers_get_the_form_that_they_read(make_cluster, short_p
             client.restore("copy", 0, client.dump("events"))
             wait_until(lambda: server.call(b"EXISTS", b"copy") == 1, "a new copy has brought the key")
             assert [server.call(b"XRANGE", key, b"-", b"+") for key in (b"events", b"copy")] == [ENTRIES] * 2
+
+
+@pytest.mark.parametrize("kind", ["valkey", "valkey90"])
+def test_redis_8_8_follows_data_whose_form_matters(make_cluster, kind):
+    cluster = make_cluster(plain=True, replicas=0, engine=binary_of(kind))
+    with redis.Redis(*cluster.addresses[0]) as client, stock_server(binary=binary_of("redis8")) as server:
+        add_entries(client, "events")
+        follow(server, cluster, cluster.primary())
+        wait_until(lambda: is_linked(server), "the link is up")
+        assert server.call(b"XRANGE", b"events", b"-", b"+") == ENTRIES
+
+        client.restore("copy", 0, client.dump("events"))
+        log = Path(server.call(b"CONFIG", b"GET", b"dir")[1].decode()) / "log"
+        wait_until(lambda: b"repl-diskless-load swapdb" in log.read_bytes(), "a second copy is refused")
+        assert server.call(b"KEYS", b"*") == [b"events"]
+        server.call(b"CONFIG", b"SET", b"repl-diskless-load", b"swapdb")
+        wait_until(lambda: server.call(b"EXISTS", b"copy") == 1, "the key has arrived")
+        assert [server.call(b"XRANGE", key, b"-", b"+") for key in (b"events", b"copy")] == [ENTRIES] * 2

@@ -29,9 +29,17 @@ def restore(payload):
     return encode_command([b"RESTORE", b"key", b"0", payload])
 
 
-def checked(options, engine, data):
-    check = FileCheck(options.follower(*engine), engine[0], for_redis_7_0=False)
+def last_check(options, engine, data, *, has_copy=True):
+    check = FileCheck(options.follower(*engine), engine[0], for_redis_7_0=False, has_copy=has_copy)
     check.feed(data, is_last=True)
+    if check.next_pass is not None:
+        check = check.next_pass
+        check.feed(data, is_last=True)
+    return check
+
+
+def checked(options, engine, data):
+    check = last_check(options, engine, data)
     return check.form, check.added_bytes
 
 
@@ -66,6 +74,19 @@ def test_snapshot_is_converted_only_for_a_server_with_the_other_form():
     assert checked(valkey("9.1.0"), VALKEY_9_1, data) == checked(Options(), VALKEY_9_1, data) == (ANY, 0)
     with pytest.raises(SnapshotInvalid, match=r"key 'key' has a value .* Redis 8 does not send its version"):
         checked(REDIS_8, VALKEY_9_1, data)
+
+
+@pytest.mark.parametrize(("form", "conversion"), [(UNPADDED, (ANY, 0)), (PADDED, (UNPADDED, -1))])
+def test_new_redis_8_follower_gets_a_file_that_older_releases_refuse_if_the_form_matters(form, conversion):
+    engine = "Valkey", EngineFormat(80, form)
+    check = last_check(REDIS_8, engine, rdb_file(11, record(16, b"key", small_hash(form))), has_copy=False)
+    assert (check.header, check.form, check.added_bytes) == (b"REDIS0014", *conversion)
+    assert last_check(REDIS_8, engine, rdb_file(11, record(0, b"key", TEXT)), has_copy=False).header == b""
+
+
+def test_redis_8_follower_gets_the_file_of_redis_8_8_unchanged():
+    check = last_check(REDIS_8, REDIS_8_8, rdb_file(14, record(16, b"key", small_hash(UNPADDED))))
+    assert (check.header, check.form) == (b"", ANY)
 
 
 @pytest.mark.parametrize(

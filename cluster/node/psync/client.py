@@ -276,8 +276,16 @@ class PsyncClient:
             if context.snapshots is None:
                 raise SnapshotInvalid("this node takes no snapshots")
             log = None if self._options.is_rdb_only else context.committed_log
+            own, requested = (
+                self._replication_id.decode(),
+                self._request.replication_id.decode(errors="replace"),
+            )
             self._download = SnapshotDownload(
-                context.snapshots, log, self._follower, for_redis_7_0=self._options.may_be_redis_7_0
+                context.snapshots,
+                log,
+                self._follower,
+                for_redis_7_0=self._options.may_be_redis_7_0,
+                has_copy=requested in self._services.branch_ends() or is_same_shard(requested, own),
             )
 
     def _check_history(self) -> None:

@@ -3,6 +3,10 @@
 A server refuses data with an RDB version that it does not know, even if it could read all of it. For a
 payload in the stream it only logs the error, and the key is then missing. So followers get the oldest version
 that fits the data, which changes no length. A snapshot also gets the follower's form of listpacks.
+
+Redis 8 has both forms, and does not send its release. If the form matters, it gets the form of Redis 8.8
+under that release's RDB version, so that an older server refuses the file instead of crashing at a read. That
+server has deleted its data by then, so this is never tried on a follower that has a copy of the shard.
 """
 
 from typing import Final
@@ -10,7 +14,7 @@ from typing import Final
 from azimuth.cluster.errors import SnapshotInvalid
 from azimuth.cluster.node.psync.unsupported import Follower, Server
 from azimuth.cluster.rdb.encoding import COMMON_VERSION, REDIS_VERSION_MAX, VALKEY_VERSION, RdbError, crc64
-from azimuth.cluster.rdb.engine_format import DEFAULT_FORMAT
+from azimuth.cluster.rdb.engine_format import DEFAULT_FORMAT, REDIS_8_8_FORMAT
 from azimuth.cluster.rdb.file_conversion import FileConverter, two_forms_refusal
 from azimuth.cluster.rdb.packed import ListpackForm
 from azimuth.cluster.rdb.parser import Aux, Event, LargeRecord, Library, Parser, Records, split_record
@@ -25,6 +29,7 @@ _VERSIONS_MAX: Final[dict[Server | None, int]] = {
     Server.REDIS_8: REDIS_VERSION_MAX,
 }
 REDIS_7_0_HEADER: Final = b"REDIS0010"
+REDIS_8_8_HEADER: Final = b"REDIS%04d" % REDIS_8_8_FORMAT.version
 CHECKSUM_BYTES: Final = 8  # all zero: the file has no checksum
 _PAYLOAD_TRAILER_BYTES: Final = 2 + CHECKSUM_BYTES  # the version and the checksum
 
@@ -61,10 +66,14 @@ class FileCheck:
     """A pass over an RDB file that finds out whether a follower can load it, and what conversion it needs.
 
     Once `is_done`, `form` is the one to convert the file to, or ANY, and `added_bytes` its change in size.
+    `header` replaces the file's own unless it is empty. If `next_pass` is set, that check decides instead.
     """
 
-    def __init__(self, follower: Follower, writer: str, *, for_redis_7_0: bool) -> None:
-        """`writer` is the version of the engine that has written the file."""
+    def __init__(self, follower: Follower, writer: str, *, for_redis_7_0: bool, has_copy: bool) -> None:
+        """`writer` is the version of the engine that has written the file. `has_copy` means that the follower
+        has earlier data of this shard."""
+        self.next_pass: FileCheck | None = None
+        self._header, self._has_copy = b"", has_copy
         self.form, self.added_bytes = ListpackForm.ANY, 0
         self.redis_7_0 = Redis70Check() if for_redis_7_0 else None
         self._follower, self._reads = follower, follower.format or DEFAULT_FORMAT
@@ -75,6 +84,10 @@ class FileCheck:
     @property
     def is_done(self) -> bool:
         return self._converter is None and (self.redis_7_0 is None or self.redis_7_0.result is not None)
+
+    @property
+    def header(self) -> bytes:
+        return REDIS_7_0_HEADER if self.redis_7_0 and self.redis_7_0.result else self._header
 
     def feed(self, chunk: bytes, *, is_last: bool) -> None:
         """Check the next bytes of the file. Raises SnapshotInvalid if the follower cannot load it."""
@@ -94,12 +107,25 @@ class FileCheck:
                 f"the follower is {name}, which cannot load RDB version {version}: {advice}"
             )
         if converter.has_converted and self._reads.form is ListpackForm.UNKNOWN:
-            why = two_forms_refusal(converter.first_key)
-            raise SnapshotInvalid(f"{why}; {name} does not send its version, so use Valkey as the follower")
-        if is_last and converter.has_converted:
+            self.next_pass = self._check_for_redis_8_8(version, converter.first_key)
+        elif is_last and converter.has_converted:
             self.form, self.added_bytes = self._reads.form, converter.added_bytes
-        if is_last or (version and self._reads.form is ListpackForm.ANY):
+        if is_last or self.next_pass or (version and self._reads.form is ListpackForm.ANY):
             self._converter = None
+
+    def _check_for_redis_8_8(self, version: int, key: bytes) -> FileCheck:
+        """Return the check of a file that only Redis 8.8 and later will load, because `key` has two forms.
+        Raises SnapshotInvalid if that could cost an older follower its copy."""
+        is_older = version < REDIS_8_8_FORMAT.version
+        if is_older and self._has_copy:
+            raise SnapshotInvalid(
+                f"{two_forms_refusal(key)}; Redis 8 does not send its version, so set `repl-diskless-load "
+                "swapdb` on Redis 8.8 or later, or use Valkey as the follower"
+            )
+        follower = self._follower._replace(format=REDIS_8_8_FORMAT)
+        check = FileCheck(follower, "", for_redis_7_0=False, has_copy=self._has_copy)
+        check._header = REDIS_8_8_HEADER if is_older else b""
+        return check
 
 
 class Redis70Check:

@@ -6,7 +6,7 @@ from functools import partial
 import google_crc32c
 
 from azimuth.cluster.errors import SnapshotInvalid
-from azimuth.cluster.node.psync.compatibility import CHECKSUM_BYTES, REDIS_7_0_HEADER, FileCheck
+from azimuth.cluster.node.psync.compatibility import CHECKSUM_BYTES, FileCheck
 from azimuth.cluster.node.psync.unsupported import Follower
 from azimuth.cluster.rdb.file_conversion import FileConverter
 from azimuth.cluster.rdb.packed import ListpackForm
@@ -23,18 +23,25 @@ class SnapshotDownload:
     """
 
     def __init__(
-        self, snapshots: ShardSnapshots, log: CommittedLog | None, follower: Follower, *, for_redis_7_0: bool
+        self,
+        snapshots: ShardSnapshots,
+        log: CommittedLog | None,
+        follower: Follower,
+        *,
+        for_redis_7_0: bool,
+        has_copy: bool,
     ) -> None:
         """Request the snapshot. `log` is None if no reader is needed. With `for_redis_7_0`, the file gets the
-        RDB version of Redis 7.0 if its contents allow that."""
+        RDB version of Redis 7.0 if its contents allow that. `has_copy` is as for `FileCheck`."""
         self.reader: LogReader | None = None
         self._snapshots = snapshots
         self._log = log
         self._file: ChunkReader | None = None
-        self._make_check = partial(FileCheck, follower, for_redis_7_0=for_redis_7_0)
+        self._make_check = partial(FileCheck, follower, for_redis_7_0=for_redis_7_0, has_copy=has_copy)
         self._check: FileCheck | None = None
         self._converter: FileConverter | None = None
-        self._is_relabeled = self._is_closed = False
+        self._header = b""  # replaces that of the file
+        self._is_closed = False
         self._failure = ""
         snapshots.take(self._on_taken, needs_digest=False)
 
@@ -66,7 +73,10 @@ class SnapshotDownload:
                 return None
             file.is_closed = True
             self._file = ChunkReader(self._snapshots, file.snapshot)
-            self._is_relabeled = bool(check.redis_7_0 and check.redis_7_0.result)
+            if check.next_pass is not None:
+                self._check = check.next_pass
+                return None
+            self._header = check.header
             self._converter = None if check.form is ListpackForm.ANY else FileConverter(check.form)
         return replace(file.snapshot, size=file.snapshot.size + check.added_bytes)
 
@@ -80,9 +90,9 @@ class SnapshotDownload:
         file = self._file
         assert file is not None, "it is prepared"
         start, chunk = file.returned_bytes, file.next_chunk()
-        if self._is_relabeled and chunk:
+        if self._header and chunk:
             if start == 0:
-                chunk = REDIS_7_0_HEADER + chunk[len(REDIS_7_0_HEADER) :]
+                chunk = self._header + chunk[len(self._header) :]
             before_checksum = max(0, file.snapshot.size - CHECKSUM_BYTES - start)
             chunk = chunk[:before_checksum].ljust(len(chunk), b"\0")  # it covered the old header
         if self._converter is not None and chunk:

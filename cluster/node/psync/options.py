@@ -8,7 +8,7 @@ from azimuth.cluster.errors import ConfigError, Err
 from azimuth.cluster.front.protocol.resp import strict_integer
 from azimuth.cluster.node.psync.unsupported import Follower, Server
 from azimuth.cluster.rdb.encoding import COMMON_VERSION
-from azimuth.cluster.rdb.engine_format import EngineFormat, format_of_release
+from azimuth.cluster.rdb.engine_format import REDIS_8_8_FORMAT, EngineFormat, format_of_release
 from azimuth.cluster.rdb.packed import ListpackForm
 from azimuth.cluster.shard.routing.slots import SlotRange, parse_slot_range
 
@@ -25,6 +25,7 @@ class Options:
     port: int | None = None
     version: bytes = b""  # only Valkey sends it, from release 8 on
     is_redis_8: bool = False
+    is_redis_8_8: bool = False  # or later; it shows this only if it loads the copy without a file
     has_psync2: bool = False  # it expects the replication id in +CONTINUE
     is_rdb_only: bool = False
     is_functions_only: bool = False
@@ -54,6 +55,8 @@ class Options:
             return Follower(server=server)
         if self.version:
             reads = engine if name == engine_version else format_of_release(name)
+        elif self.is_redis_8_8:
+            name, reads = "", REDIS_8_8_FORMAT
         else:  # Redis does not send its version, and Redis 8 has both forms
             name, reads = "", EngineFormat(12, ListpackForm.UNKNOWN) if self.is_redis_8 else None
         reads = reads or EngineFormat(COMMON_VERSION, ListpackForm.PADDED)
@@ -81,7 +84,9 @@ class Options:
                 self.is_functions_only = True
             case b"slots":
                 self.slots = _slot_ranges(value)
-            case b"set-cluster-node-id":
+            case b"rdb-no-checksum":  # this and rdb-no-compress only permit a faster file
+                self.is_redis_8 = self.is_redis_8_8 = True
+            case b"set-cluster-node-id" | b"rdb-no-compress":
                 pass
             case _:
                 raise Err(f"Unrecognized REPLCONF option: {_shown(name)}")
