@@ -112,7 +112,7 @@ class EntryPoints:
 def engines():
     """The entry points for a plain cluster's engine with RedisJSON, for an engine with valkey-json, for the
     first one with the rules of Valkey 9.0.1, for a plain cluster with a search module and the rules of Valkey
-    9.1.0, and for the first one with the rules of Redis 7.4.
+    9.1.0, and for the first one with the rules of Redis 7.4 and of Redis 8.8.
 
     If valkey-json is not built, RedisJSON without JSON.NUMPOWBY gets its rules, and can run their Lua.
     RedisBloom without BF.DEBUG stands in for valkey-bloom in the same way.
@@ -137,6 +137,7 @@ def engines():
                 last, CommandTable.from_engine(last.call(b"COMMAND"), together=True, version="Valkey 9.1.0")
             ),
             EntryPoints(first, CommandTable.from_engine(first.call(b"COMMAND"), version="Redis 7.4.6")),
+            EntryPoints(first, CommandTable.from_engine(first.call(b"COMMAND"), version="Redis 8.8.0")),
         ]
 
 
@@ -330,6 +331,20 @@ def test_only_redis_7_refuses_a_long_name_and_only_for_a_hash_with_expiring_fiel
                 for _, reply, _ in results(entry_points, entry_point, example, call):
                     assert (LONG_HASH_NAME in str(reply)) == is_refused, (call, entry_point)
                     assert example.error or not isinstance(reply, Exception), (call, entry_point)
+
+
+@pytest.mark.skipif(redis8_binary() is None, reason="needs Redis 8: `make tools` installs it")
+def test_set_with_a_digest_has_one_reply_on_redis():
+    with stock_engine(redis8_binary()) as server, server.connect() as engine:
+        entry_points = EntryPoints(
+            engine, CommandTable.from_engine(engine.call(b"COMMAND"), version="Redis 8.8.0")
+        )
+        for name, digest, entry_point in product(("IFDEQ", "IFDNE"), ("5", "<0*16>"), CLIENT_ENTRY_POINTS):
+            example = Example(f"SET k 2, {name} {digest}, GET, EX 9000", ("SET k 1",))
+            for call in spellings(example.command):
+                for sent, _, _ in results(entry_points, entry_point, example, call):
+                    assert sent or digest == "5", call
+                    assert engine.call(b"PING") == b"PONG", call
 
 
 @pytest.mark.parametrize(

@@ -274,6 +274,22 @@ RULES: Final[tuple[CommandRule, ...]] = (
         native_options=(b"db",),
         examples=(Example("COPY k {k}2 REPLACE DB 1", _HASH, error="mixes up databases"),),
     ),
+    Refusal(
+        name="SET with GET and an invalid digest",
+        commands=("set",),
+        reason="Redis sends two replies, and another client of the connection would get the second.",
+        message="the digest must be exactly 16 hexadecimal characters",
+        exempt={
+            **_ABOUT_CALLS,
+            EntryPoint.SCRIPT: "a script has one reply, whatever its calls return",
+            EntryPoint.FOLLOWED_SERVER: "a server does not replicate a command that has failed",
+        },
+        engine=lambda table: _version(table, "Redis") >= (8, 4),
+        applies=write_guards.gets_with_invalid_digest,
+        lua=b"",
+        native_options=(b"ifdeq", b"ifdne"),
+        examples=(Example("SET k 2 IFDNE 5 GET", ("SET k 1",), error="16 hexadecimal characters"),),
+    ),
     # -- values that the cluster must not hold --
     Refusal(
         name="long name of an expiring field",

@@ -20,6 +20,8 @@ from azimuth.cluster.front.protocol.options import (
 
 _ABSENT_FIELD: Final = b"\0azimuth.absent\0"
 _LUA_ARGUMENTS_MAX: Final = 7900  # of one call
+_DIGEST_BYTES: Final = 16
+_SET_OPTIONS: Final = dict.fromkeys(b"ex px exat pxat ifeq ifne ifdeq ifdne".split(), 1)
 
 
 def _field_positions(args: Sequence[bytes]) -> range:
@@ -122,6 +124,13 @@ def with_same_name(args: Sequence[bytes]) -> list[bytes]:
 def with_syntax_error(args: Sequence[bytes]) -> list[bytes]:
     """Return the call with unknown options at its end. The command must end with options, not with values."""
     return [*args, b"azimuth.probe", b"azimuth.probe", b"azimuth.probe"]
+
+
+def gets_with_invalid_digest(args: Sequence[bytes]) -> bool:
+    """Return whether SET has the option GET, and a digest of the wrong length."""
+    options = last_options(args, 3, _SET_OPTIONS)
+    digests = (options[name].values for name in (b"ifdeq", b"ifdne") if name in options)
+    return b"get" in options and any(len(digest) != _DIGEST_BYTES for values in digests for digest in values)
 
 
 def names_database(args: Sequence[bytes]) -> bool:
