@@ -488,6 +488,7 @@ class EngineInstance:
             self._feed.close()
         self._feed = feed
         named = replication_id.decode(errors="replace")
+        self.process.rejections.resume()
 
         def decide(reply: object) -> None:
             if self._feed is not feed or self.state is not State.REPLICA or self._maybe_fail_for_rejection():
@@ -741,6 +742,7 @@ class EngineInstance:
         self._send("CLIENT", "UNPAUSE")
         self.log.info("engine_promoted", offset=tap.offset)
         self.state = State.PRIMARY
+        self.process.rejections.pause()
         self.events.on_promoted(tap.offset)
 
     def on_tap_lost(self, tap: Tap) -> None:

@@ -61,7 +61,7 @@ class EngineProcess:
         self._popen: subprocess.Popen[bytes] | None = None
         self._log = directory / LOG_NAME
         self._log_begin = 0  # the log's size when this process started
-        self._rejections = Rejections(self._log, 0)
+        self.rejections = Rejections(self._log, 0)
         self._oom_kills: deque[int] = deque(maxlen=OOM_SAMPLES)  # recent values of the kernel's counter
 
     def prepare(self) -> None:
@@ -85,7 +85,7 @@ class EngineProcess:
         """
         self.sample_oom_kills()
         with open_engine_log(self._log) as output:
-            self._log_begin = self._rejections.position = output.tell()
+            self._log_begin = self.rejections.position = output.tell()
             self._popen = subprocess.Popen(
                 guarded(argv, guard),
                 stdin=subprocess.PIPE if guard == "pipe" else subprocess.DEVNULL,
@@ -152,7 +152,7 @@ class EngineProcess:
 
     def rejected_command(self) -> str:
         """Return the name of the replicated command that this process has rejected, or ""."""
-        return "" if self._popen is None else self._rejections.first_command()
+        return "" if self._popen is None else self.rejections.first_command()
 
     def sample_oom_kills(self) -> None:
         """Record the kernel's count of OOM kills. If the engine dies later, a higher count points to the OOM
@@ -183,7 +183,7 @@ class EngineProcess:
         self.rejected_command()  # reads the lines that the rotation removes
         with contextlib.suppress(OSError):
             if _rotate_log(self._log):
-                self._log_begin = self._rejections.position = 0
+                self._log_begin = self.rejections.position = 0
 
 
 def _watch_exit(

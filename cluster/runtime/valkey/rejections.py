@@ -23,7 +23,8 @@ _ITEM_ERROR: Final = re.compile(
 )
 _ERROR: Final = re.compile(
     rb"== CRITICAL == This \w+ is sending an error to its (?:primary|master): '((?s:.*?))"
-    rb"' after processing the command '([!-~]+)'\n"
+    # The engine cuts a message at 1,024 bytes, so an error that quotes a long key lacks the command.
+    rb"(?:' after processing the command '([!-~]+)'|(?=\n)(?<=[^\n]{1023}))\n"
 )
 
 
@@ -39,16 +40,31 @@ class Rejections:
         self.position = position
         self._path = path
         self._command = ""
+        self._is_paused = False
+
+    def pause(self) -> None:
+        """Ignore the lines from now until `resume`. A primary applies no effects, but its scripts can write
+        any text to the log."""
+        self.first_command()
+        self._is_paused = True
+
+    def resume(self) -> None:
+        if self._is_paused:
+            self._is_paused = False
+            with suppress(OSError):
+                self.position = self._path.stat().st_size
 
     def first_command(self) -> str:
         """Return the name of the first command that the engine has rejected, or "". The error itself is left
         out, because it may contain data."""
         with suppress(OSError):
-            if not self._command and self._path.stat().st_size > self.position:
+            if not (self._command or self._is_paused) and self._path.stat().st_size > self.position:
                 with self._path.open("rb") as file:
                     file.seek(self.position)
                     text = file.read()
                 self.position += text.rfind(b"\n") + 1
-                names = (name for error, name in _ERROR.findall(text) if not _ITEM_ERROR.match(error))
+                names = (
+                    name or b"unknown" for error, name in _ERROR.findall(text) if not _ITEM_ERROR.match(error)
+                )
                 self._command = next(names, b"").decode().strip("<>").upper()
         return "" if skips_rejected_writes() else self._command

@@ -23,6 +23,7 @@ from tests.support.engine_driver import (
     dumped,
     engines,
     feed_empty,
+    new_primary,
     pack,
     run,
     snapshots_beside,
@@ -87,6 +88,12 @@ def test_engine_with_modules_is_killed_before_it_reports_an_offset_after_a_rejec
     assert reason.startswith(f"{REJECTED} ({name};")
 
 
+@pytest.mark.parametrize("has_modules", [False, pytest.param(True, marks=needs_modules)])
+def test_rejection_is_found_although_the_engine_cuts_its_long_error(tmp_path, has_modules):
+    stream = pack("XCLAIM", "k" * 2000, "group", "consumer", 0, "1-1") + TEXT
+    assert reason_of_death(tmp_path, stream, **(with_bloom() if has_modules else {})).startswith(REJECTED)
+
+
 def apply(directory, stream, **options):
     async def story():
         async with engines("valkey", directory) as make:
@@ -105,6 +112,28 @@ def test_item_that_did_not_fit_on_the_primary_either_is_no_rejection(tmp_path):
     stream += pack("MULTI") + pack("BF.ADD", "full", "more") + TEXT + pack("EXEC")
     apply(tmp_path, stream, **with_bloom())
     assert b"filter is full" in (tmp_path / "0" / "engine.log").read_bytes()
+
+
+@needs_modules
+def test_text_that_a_primary_s_script_logs_is_no_rejection(tmp_path):
+    text = (
+        "== CRITICAL == This replica is sending an error to its primary: '' after processing the command 'a'"
+    )
+
+    async def story():
+        async with engines("valkey", tmp_path) as make:
+            engine, recorder, client = await new_primary(make, **with_bloom())
+            await client.call("EVAL", "redis.log(redis.LOG_WARNING, ARGV[1])", 0, text)
+            engine.demote()
+            await recorder.until_event("feed_requested", 0)
+            engine.feed_continue(Offset(0))
+            engine.feed(TEXT)
+            await until_offset(engine, recorder, len(TEXT))
+            engine.feed(BAD_WRITES["ZADD"])
+            await recorder.until_event("died")
+            assert engine.last_death.startswith(f"{REJECTED} (ZADD;")
+
+    run(story())
 
 
 def test_operator_can_give_up_rejected_writes(tmp_path, monkeypatch):
