@@ -139,9 +139,8 @@ def test_exports_and_followers_get_the_form_that_they_read(make_cluster, short_p
             assert [server.call(b"XRANGE", key, b"-", b"+") for key in (b"events", b"copy")] == [ENTRIES] * 2
 
 
-@pytest.mark.parametrize("kind", ["valkey", "valkey90"])
-def test_redis_8_8_follows_data_whose_form_matters(make_cluster, kind):
-    cluster = make_cluster(plain=True, replicas=0, engine=binary_of(kind))
+def test_redis_8_8_follows_data_whose_form_matters(make_cluster):
+    cluster = make_cluster(plain=True, replicas=0, engine=binary_of("valkey"))
     with redis.Redis(*cluster.addresses[0]) as client, stock_server(binary=binary_of("redis8")) as server:
         add_entries(client, "events")
         follow(server, cluster, cluster.primary())

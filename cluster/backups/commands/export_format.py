@@ -54,7 +54,7 @@ def make_readable(rdb: Path, server: EngineFormat | None) -> str:
 
 def _servers_for(version: int) -> str:
     if version == VALKEY_VERSION:
-        return "Valkey 9, because hash fields expire"
+        return "Valkey 9, because hash fields expire or the engine was Valkey 9.0"
     product = (
         "a Valkey" if version > VALKEY_VERSION else "a Redis" if version > COMMON_VERSION else "a server"
     )
