@@ -97,7 +97,13 @@ def undo(
         if until is NOW and not dry_run:
             click.echo(f"To repeat this undo, add --until {time_text(until_ms)}", err=True)
         with bar() as report:
-            work.read_changes(until_ms, report)
+            uncertain = work.read_changes(until_ms, report)
+        if uncertain:
+            click.echo(
+                f"azimuth: {counted(uncertain, 'change')} within a second of --until will count as written "
+                "later. If that is part of the damage, repeat the command with a later --until",
+                err=True,
+            )
         if work.has_changes:
             old = _replayer_at(launcher, from_ms)
             if work.has_later_deletions:

@@ -308,5 +308,21 @@ def test_flushall_of_many_keys_is_undone(make_cluster: MakeCluster) -> None:
         assert list(map(int, values)) == list(range(count))
 
 
+def test_change_that_has_the_time_of_until_is_reported(make_cluster: MakeCluster) -> None:
+    cluster = make_cluster(shards=1, archive_days=1)
+    pass_a_second()
+    start = pass_a_second()
+    pass_a_second()
+    with cluster.client() as client:
+        client.set("k", "bad")
+    end = pass_a_second()
+    lines = azimuth(cluster, "changes", "--key", "k", "--from", start, "--until", "now").splitlines()
+    (shown,) = [event["time"] for event in map(json.loads, lines) if "time" in event]
+    words = ("undo", "--from", start, "--keys", "k", "--dry-run", "--until")
+    assert "1 change within a second of --until" in run_azimuth(cluster, *words, shown).stderr
+    later = run_azimuth(cluster, *words, end)
+    assert "1 to delete" in later.stdout and "within a second" not in later.stderr
+
+
 def test_cluster_without_an_archive_is_refused(cluster: RunningCluster) -> None:
     assert "--archive-days" in refusal(cluster, "undo", "--from", "2026-01-01T00:00Z", "--keys", "*")

@@ -16,9 +16,9 @@ from azimuth.cluster.backups.commands.catalog import Report, no_report
 from azimuth.cluster.backups.commands.restore.run import check_up
 from azimuth.cluster.backups.commands.restore.shard_link import Login
 from azimuth.cluster.backups.commands.scratch_engine import Scratch
-from azimuth.cluster.changes.changed_keys import TEMPORARY_SUFFIX, ChangedKeys, Key
+from azimuth.cluster.changes.changed_keys import TEMPORARY_SUFFIX, TIME_ERROR_MS, ChangedKeys, Key
 from azimuth.cluster.changes.commands.feed import Feed
-from azimuth.cluster.changes.commands.old_values import OldValues
+from azimuth.cluster.changes.commands.old_values import OldValues, now_ms
 from azimuth.cluster.changes.commands.undo_writer import Outcome, UndoWriter
 from azimuth.cluster.changes.events import Change
 from azimuth.cluster.changes.key_filter import KeyFilter
@@ -81,11 +81,23 @@ class Undo:
         """Whether a key counts as written later only because of deletions, which may have been expiries."""
         return bool(self._keys.deletions)
 
-    def read_changes(self, until_ms: int, report: Report) -> None:
-        """Read the changes up to `until_ms`, which are to be undone, and those since."""
+    def read_changes(self, until_ms: int, report: Report) -> int:
+        """Read the changes up to `until_ms`, which are to be undone, and those since.
+
+        Returns the number of changes between the two time marks around `until_ms`. They count as later
+        writes, although some may be earlier, and the feed shows them with an earlier time.
+        """
+        uncertain = 0
+
+        def add_later(change: Change) -> None:
+            nonlocal uncertain
+            uncertain += change.time_ms <= until_ms
+            self._keys.add_later(change)
+
         self._read(until_ms, self._keys.add, report, until_ms)
-        if self.has_changes:
-            self._read(NOW, self._keys.add_later, report)
+        certain_ms = until_ms + TIME_ERROR_MS
+        self._read(NOW if self.has_changes or certain_ms > now_ms() else certain_ms, add_later, report)
+        return uncertain
 
     def _read(
         self, until: Now | int, add: Callable[[Change], None], report: Report = no_report, end_ms: int = 0
