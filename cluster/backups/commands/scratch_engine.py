@@ -72,6 +72,7 @@ class Scratch:
         self.client: Any = _make_client(unix_socket_path=self._socket_path)
         self._raw: Any = None
         self._database = 0
+        self._free: Any = None  # kept, because a new client costs more than a comparison
         self._free_database_lock = threading.Lock()
 
     def batch_keys(self) -> int:
@@ -220,12 +221,10 @@ class Scratch:
         This method is thread-safe."""
         payloads = {b"%d" % number: payload for number, payload in enumerate(chain.from_iterable(pairs))}
         names = list(payloads)
-        with (
-            self._free_database_lock,
-            _make_client(
+        with self._free_database_lock:
+            free = self._free = self._free or _make_client(
                 unix_socket_path=self._socket_path, db=FREE_DATABASE, single_connection_client=True
-            ) as free,
-        ):
+            )
             _checked(ask_raw(free, [("RESTORE", name, 0, payloads[name], "REPLACE") for name in names]))
             kinds = dict(zip(names, map(value_type, _each(free, b"TYPE", names)), strict=True))
             reads = {name: kind.whole_read for name, kind in kinds.items() if kind.whole_read}

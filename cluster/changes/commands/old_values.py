@@ -9,6 +9,7 @@ from azimuth.cluster.archive.commands.scratch_data import SCAN_KEYS, ScratchData
 from azimuth.cluster.backups.commands.restore.shard_link import Words
 from azimuth.cluster.backups.commands.scratch_engine import BATCH_BYTES, Scratch
 from azimuth.cluster.lua_files import load_lua
+from azimuth.cluster.rdb.encoding import read_string
 from azimuth.cluster.rdb.large_values import LargeValue
 from azimuth.cluster.rdb.payload import (
     has_expiring_fields,
@@ -16,10 +17,11 @@ from azimuth.cluster.rdb.payload import (
     payload_module_type,
     payload_sections,
 )
-from azimuth.cluster.rdb.values import NO_EXPIRY
+from azimuth.cluster.rdb.values import NO_EXPIRY, Type
 from azimuth.cluster.value_types.comparison import is_expiring
 from azimuth.cluster.value_types.table import HASH, VALUE_TYPES
 
+SHORT_BYTES: Final = 256  # Python decodes such a string faster than it can ask an engine
 _READ: Final = load_lua(__file__, "read_keys.lua")
 
 
@@ -112,6 +114,8 @@ def _compare(old: KeyState, new: KeyState, *, is_copy: bool) -> bool | None:
         return True
     if not has_same_metadata(old, new) or not new.payload:
         return False
+    if all(it.payload[0] == Type.STRING and len(it.payload) <= SHORT_BYTES for it in (old, new)):
+        return read_string(old.payload, 1)[0] == read_string(new.payload, 1)[0]
     if has_expiring_fields(old.payload) or has_expiring_fields(new.payload):
         at_ms = now_ms()
         return lasting_fields(old.payload, at_ms) == lasting_fields(new.payload, at_ms)
