@@ -100,8 +100,8 @@ def undo(
             uncertain = work.read_changes(until_ms, report)
         if uncertain:
             click.echo(
-                f"azimuth: {counted(uncertain, 'change')} within a second of --until will count as written "
-                "later. If that is part of the damage, repeat the command with a later --until",
+                f"azimuth: {counted(uncertain, 'change')} within a second of --until will not be "
+                "undone. If that is part of the damage, repeat the command with a later --until",
                 err=True,
             )
         if work.has_changes:

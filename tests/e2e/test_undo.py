@@ -142,7 +142,7 @@ def test_every_type_is_undone_and_later_writes_stay(make_cluster: MakeCluster) -
             key: damaged[key] for key in (b"k:later", b"other", b"{k:renamed}2")
         }
 
-        listed = [line.split()[:2] for line in refusal(cluster, *words).splitlines()[:-2]]
+        listed = [line.split()[:2] for line in run_azimuth(cluster, *words).stdout.splitlines()[:-1]]
         assert listed == [["skip", "k:deleted-later"], ["skip", "k:later"]]
         assert "k:later  (replaces a later write)" in azimuth(cluster, *words, "--replace")
         assert data_of(client, "k:*") == expected
@@ -271,7 +271,8 @@ def test_databases_of_a_secured_plain_cluster_are_undone_from_a_bucket(
     )
     following = "%R~* &* +psync +replconf +ping"
     writing = "~k* +@read +@write +@transaction +eval +select"
-    for user, access in {"app": "~* &* +@all", "undo": f"{following} {writing}", "reader": following}.items():
+    users = {"app": "~* &* +@all", "undo": f"{following} {writing}", "reader": following}
+    for user, access in {**users, "no-select": f"{users['undo']} -select"}.items():
         azimuth(cluster, "user", "create", user, "--access", access, "--password-file", "-", stdin=password)
     authority = cluster.launcher.config.tls_in(cluster.launcher.directory) / "ca.crt"
     options = {"ssl": True, "ssl_ca_certs": str(authority), "username": "app", "password": password}
@@ -287,6 +288,8 @@ def test_databases_of_a_secured_plain_cluster_are_undone_from_a_bucket(
     words = ("undo", "--from", start, "--until", pass_a_second(), "--keys", "k*", "--password-file", "-")
     refused = run_azimuth(cluster, *words, "--user", "reader", stdin=password)
     assert refused.returncode == 1 and "NOPERM" in refused.stderr
+    refused = run_azimuth(cluster, *words, "--user", "no-select", stdin=password)
+    assert refused.returncode == 1 and "cannot use database 1: NOPERM" in refused.stderr
     azimuth(cluster, *words, "--user", "undo", stdin=password)
     assert list(map(data_of, clients)) == before
     for client in clients:

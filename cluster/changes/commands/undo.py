@@ -16,7 +16,13 @@ from azimuth.cluster.backups.commands.catalog import Report, no_report
 from azimuth.cluster.backups.commands.restore.run import check_up
 from azimuth.cluster.backups.commands.restore.shard_link import Login
 from azimuth.cluster.backups.commands.scratch_engine import Scratch
-from azimuth.cluster.changes.changed_keys import TEMPORARY_SUFFIX, TIME_ERROR_MS, ChangedKeys, Key
+from azimuth.cluster.changes.changed_keys import (
+    TEMPORARY_SUFFIX,
+    TIME_ERROR_MS,
+    ChangedKeys,
+    Key,
+    written_keys,
+)
 from azimuth.cluster.changes.commands.feed import Feed
 from azimuth.cluster.changes.commands.old_values import OldValues, now_ms
 from azimuth.cluster.changes.commands.undo_writer import Outcome, UndoWriter
@@ -84,15 +90,16 @@ class Undo:
     def read_changes(self, until_ms: int, report: Report) -> int:
         """Read the changes up to `until_ms`, which are to be undone, and those since.
 
-        Returns the number of changes between the two time marks around `until_ms`. They count as later
-        writes, although some may be earlier, and the feed shows them with an earlier time.
+        Changes between the two time marks around `until_ms` count as later writes, although the feed shows
+        them with an earlier time. Returns the number of those whose keys will not be listed as written later.
         """
         uncertain = 0
 
         def add_later(change: Change) -> None:
             nonlocal uncertain
-            uncertain += change.time_ms <= until_ms
             self._keys.add_later(change)
+            if change.time_ms <= until_ms:
+                uncertain += not any(map(self._keys.is_written_later, written_keys(change)))
 
         self._read(until_ms, self._keys.add, report, until_ms)
         certain_ms = until_ms + TIME_ERROR_MS

@@ -141,6 +141,8 @@ class ShardLink:
             if self._login is None:
                 raise ConfigError("this cluster has users: give --user and --password-file") from None
             raise ConfigError(f"user {self._login.user} cannot log in: {error}") from None
+        except redis.exceptions.NoPermissionError as error:
+            raise ConfigError(f"cannot use database {self._database}: NOPERM {error}") from None
         except (redis.exceptions.RedisError, OSError) as error:
             if isinstance(error, redis.exceptions.ResponseError):
                 raise
