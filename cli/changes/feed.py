@@ -1,6 +1,7 @@
 """`azimuth changes`."""
 
 import sys
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Final
 
@@ -13,7 +14,8 @@ from azimuth.cli.options import dir_option
 from azimuth.cli.snapshot.restore import read_login
 from azimuth.cluster.changes.commands.feed import Feed
 from azimuth.cluster.changes.commands.to_stream import StreamFeed, StreamOptions
-from azimuth.cluster.changes.reader import NOW, FeedGone
+from azimuth.cluster.changes.events import Change
+from azimuth.cluster.changes.reader import NOW, FeedGone, Now
 from azimuth.cluster.control.local.launcher import Launcher
 
 SUMMARY_MS: Final = 3_600_000
@@ -83,7 +85,7 @@ def changes(
     with Feed(launcher, login, key_filter, start) as feed:
         if summary:
             try:
-                print_summary(feed, feed.batches(until), as_json=as_json)
+                print_summary(feed, reported_batches(feed, until), as_json=as_json)
             except FeedGone as gone:
                 if not is_last_hour or gone.earliest_ms is None:
                     raise
@@ -91,8 +93,20 @@ def changes(
                     "azimuth: the logs do not reach back an hour, so the summary begins later", err=True
                 )
                 feed.restart(gone.earliest_ms)
-                print_summary(feed, feed.batches(until), as_json=as_json)
+                print_summary(feed, reported_batches(feed, until), as_json=as_json)
         elif as_json:
-            print_lines(feed, feed.batches(until))
+            print_lines(feed, reported_batches(feed, until))
         else:
-            print_for_terminal(feed, feed.batches(until), follows=until is None)
+            print_for_terminal(feed, reported_batches(feed, until), follows=until is None)
+
+
+def reported_batches(feed: Feed, until: Now | int | None) -> Iterator[list[Change]]:
+    """Yield the feed's batches, and report when the cluster stops answering, and when it answers again."""
+    was_reachable = True
+    for batch in feed.batches(until):
+        if was_reachable and (reason := feed.unreachable):
+            click.echo(f"azimuth: waiting, because no node of the cluster answers ({reason})", err=True)
+        elif not was_reachable and not feed.unreachable:
+            click.echo("azimuth: the cluster answers again", err=True)
+        was_reachable = not feed.unreachable
+        yield batch

@@ -52,6 +52,11 @@ class Feed:
     def __exit__(self, *_: object) -> None:
         self._logs.close()
 
+    @property
+    def unreachable(self) -> str:
+        """Why no node answers, or "" if one does. The feed waits for the nodes without a limit."""
+        return self._logs.unreachable
+
     def restart(self, start: Now | int | Token) -> None:
         """Replace `reader` with one that begins at `start`."""
         self._logs.forget_calls()

@@ -128,7 +128,7 @@ class NodeLogs:
         self._client = LogClient(launcher.topology, self, lambda: time.monotonic_ns() // 1000)
         try:
             while not (self.shards() and self._client.has_shards):
-                if reason := self._client.unreachable:
+                if reason := self.unreachable:
                     raise AzimuthError(
                         f"no node of the cluster answers ({reason}): start it with `azimuth up`, or see "
                         "`azimuth status`"
@@ -137,6 +137,11 @@ class NodeLogs:
         except BaseException:
             self.close()
             raise
+
+    @property
+    def unreachable(self) -> str:
+        """Why no node answers, or "" if one does."""
+        return self._client.unreachable
 
     def close(self) -> None:
         for jobs in self._jobs.values():
