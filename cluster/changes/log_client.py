@@ -100,6 +100,14 @@ class LogClient:
 
     # -- shards and members --
 
+    def add_members(self, topology: Topology) -> None:
+        """Also ask the nodes of `topology`. Call this while `unreachable` is set, because all known members
+        may have been replaced."""
+        for shard in topology.shards:
+            known = {node.id: node for node in (*shard.nodes, *self._members.get(shard.id, ()))}
+            self._members[shard.id] = list(known.values())
+            self._versions.setdefault(shard.id, _ONLY_CONFIGURED)
+
     def _refresh_shards(self) -> None:
         channel = Channel(Kind.SHARDS)
         if self._now_us() < self._next_shards_us and channel not in self._calls:

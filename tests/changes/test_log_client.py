@@ -125,3 +125,13 @@ def test_unknown_shard_is_waited_for_and_a_removed_one_is_gone():
 def test_malformed_request_is_refused(data):
     with pytest.raises(ValueError, match="not a request"):
         decode_request(data)
+
+
+def test_client_whose_members_were_all_replaced_continues_with_those_of_a_newer_layout():
+    new = replace(TOPOLOGY.shards[0].nodes[0], id="0001-009")
+    newer = replace(TOPOLOGY, shards=(replace(TOPOLOGY.shards[0], nodes=(new,)), *TOPOLOGY.shards[1:]))
+    nodes = Nodes(DOWN, DOWN, DOWN)
+    nodes.answers[new.id] = RUN
+    assert nodes.read() is None
+    nodes.client.add_members(newer)
+    assert nodes.read() is not None

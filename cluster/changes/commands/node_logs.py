@@ -24,6 +24,7 @@ from azimuth.cluster.changes.log_protocol import COMMAND, Answer, Request, Statu
 from azimuth.cluster.changes.logs import LogRun, LogStart
 from azimuth.cluster.control.admin_client import AdminClient
 from azimuth.cluster.control.local.launcher import Launcher
+from azimuth.cluster.control.local.layout_refresh import refresh_layout
 from azimuth.cluster.control.slowness import slowness
 from azimuth.cluster.errors import AzimuthError, UnsupportedRelease
 from azimuth.cluster.front.protocol.command_table import CommandTable
@@ -33,6 +34,7 @@ from azimuth.cluster.system.security.pem import client_context
 from azimuth.cluster.types import ShardId
 
 SILENT_S: Final = 3.0
+LAYOUT_INTERVAL_S: Final = 10.0  # between two looks for other members, while no known one answers
 RECEIVE_BYTES: Final = 1 << 20
 
 
@@ -121,7 +123,8 @@ class NodeLogs:
         else:
             tls = client_context(config.tls_in(launcher.directory) / "ca.crt") if config.tls else None
             self._connect = partial(_ClientLink, login, tls)
-        self._is_plain = config.plain
+        self._is_plain, self._directory = config.plain, launcher.directory
+        self._next_layout_s = time.monotonic() + LAYOUT_INTERVAL_S
         self._jobs: dict[Channel, SimpleQueue[_Job | None]] = {}
         self._answers: SimpleQueue[Callable[[], None]] = SimpleQueue()
         self._has_news = False  # an answer was handled since the last wait, perhaps after its shard's turn
@@ -150,6 +153,12 @@ class NodeLogs:
 
     def wait(self, timeout_s: float) -> None:
         """Wait until an answer has arrived or a retry may be due, but no longer than `timeout_s`."""
+        if self.unreachable and time.monotonic() >= self._next_layout_s:
+            with suppress(AzimuthError, OSError):  # this user may be unable to ask nodes, or to write there
+                refresh_layout(self._directory)
+            with suppress(AzimuthError):
+                self._client.add_members(Launcher(self._directory).topology)
+            self._next_layout_s = time.monotonic() + LAYOUT_INTERVAL_S
         if not self._has_news:
             with suppress(Empty):
                 self._answers.get(timeout=max(0.0, min(timeout_s, RETRY_US / 1e6)))()

@@ -153,6 +153,8 @@ class ReaderProcess:
         self._world.after(rng.randrange(MISHAP_US_MAX), self._on_mishap)
 
     def _on_timer(self) -> None:
+        if self._client.unreachable:
+            self._client.add_members(self.setting.sim.topology)
         if self.is_running:
             self.wake()
             self._world.after(RETRY_US, self._on_timer)
