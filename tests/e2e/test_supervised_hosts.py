@@ -200,6 +200,7 @@ def test_every_command_works_or_refuses_as_listed(hosts, tmp_path) -> None:
         run("logs", "0001-001", error="ssh root@127.0.0.2 journalctl -u azimuth-0001-001.service")
         run("cost", "--seconds 1")
         run("top", "--once --seconds 1")
+        assert '"token"' in run("changes", "--until now")
         run("undo", "--from 2026-01-01T00:00Z --keys k", error="--archive-days")
         run("failover", "0001")
         for name in ("az isolate", "az heal", "az drain"):
