@@ -52,8 +52,9 @@ _SUMMARIES: Final = {  # after a run, and after a dry run
     required=True,
     multiple=True,
     metavar="PATTERN",
-    help="The keys to undo. Repeatable.",
+    help="The keys to undo. More patterns may follow.",
 )
+@click.argument("more_patterns", nargs=-1, metavar="[PATTERN]...")
 @click.option("--dry-run", is_flag=True, help="List what would happen to each key, and change nothing.")
 @click.option("--replace", is_flag=True, help="Also overwrite keys that were written after --until.")
 @login_options
@@ -63,6 +64,7 @@ def undo(
     from_text: str,
     until_text: str,
     patterns: tuple[str, ...],
+    more_patterns: tuple[str, ...],
     dry_run: bool,
     replace: bool,
     user: str | None,
@@ -90,7 +92,7 @@ def undo(
     if until is not NOW and not from_ms < until <= start_ms:
         raise ConfigError(f"--until {shown(until_text)}: must be after --from, and not in the future")
     launcher, login = Launcher(directory), read_login(user, password_file)
-    globs, outcomes = list(map(os.fsencode, patterns)), list[Outcome]()
+    globs, outcomes = list(map(os.fsencode, patterns + more_patterns)), list[Outcome]()
     with Undo(launcher, login, globs, from_ms, is_dry_run=dry_run, replaces=replace) as work:
         # If this machine's clock is ahead, its time would include writes during the command.
         until_ms = max(from_ms, min(start_ms, work.cluster_time_ms() or start_ms)) if until is NOW else until

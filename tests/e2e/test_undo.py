@@ -201,7 +201,7 @@ def test_fault_after_the_watch_loses_neither_the_undo_nor_a_later_write(
         if fault == "lost replies":
             monkeypatch.setattr(UndoLink, "commit", lambda link, words: commit(link, words) and link.close())
         once_before(monkeypatch, UndoLink, "commit", act)
-        code, done = undo_here(cluster, "--from", start, "--until", end, "--keys", "k*")
+        code, done = undo_here(cluster, "--from", start, "--until", end, "--keys", "unused:*", "k*")
         assert (code, done) == (1, dict.fromkeys(names, "restore") | {victim: "skip"})
         assert [client.get(name) for name in names] == [b"new" if it == victim else b"old" for it in names]
 
