@@ -33,6 +33,7 @@ class Primary:
         self.is_serving = self.has_foreign_keys = lambda: True
         self.has_valkey_search = self.awaits_slots = self.is_paused_for_move = lambda: False
         self.is_move_stalled = lambda: False
+        self.read_refusal = lambda: ""
         self.own_slots, self.now_us = lambda: slots, lambda: 0
         self.transact = lambda *transaction: self.transactions.append(transaction)
         self.send = lambda to, message: self.sent.append(message)

@@ -69,6 +69,7 @@ class Primary:
         self.has_valkey_search = self.is_serving = lambda: True
         self.has_foreign_keys = self.awaits_slots = lambda: False
         self.own_slots = lambda: ((0, 16383),)
+        self.read_refusal = lambda: ""
 
     def send(self, to, message):
         self.answer = message
