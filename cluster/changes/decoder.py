@@ -37,6 +37,7 @@ _ABOUT_DATABASES: Final = re.compile(rb"\*[123]\r\n\$[678]\r\n(?:SELECT|(?i:flus
 # Clients' scripts are logged as their effects, so an EVAL always comes from a slot move.
 _NEVER_SHOWN: Final = WITHOUT_KEYS | {b"EVAL", b"SCRIPT"}
 _FOR_EACH_KEY: Final = {b"DEL": 1, b"UNLINK": 1, b"MSET": 2}  # with the number of arguments for a key
+_WORDS_WITHOUT_OPTION: Final = 4  # no command of this length has an option that a rewrite changes
 _NAMES_MAX: Final = 4096
 
 
@@ -168,10 +169,22 @@ class Decoder:
             if not arriving and (known := simple.get(words[0])):
                 if matches(key := words[1]) and (shows_all or key_slot(key) in shown):
                     name, rewrite = known
-                    arguments, is_last = (rewrite(words) if rewrite else words)[1:], not in_transaction
-                    changes.append(
-                        Change(shard, str(offset), time_ms, database, name, arguments, (key,), is_last)
+                    arguments = (rewrite(words) if rewrite and len(words) > _WORDS_WITHOUT_OPTION else words)[
+                        1:
+                    ]
+                    fields = (
+                        shard,
+                        str(offset),
+                        time_ms,
+                        database,
+                        name,
+                        arguments,
+                        (key,),
+                        not in_transaction,
+                        (),
+                        False,
                     )
+                    changes.append(tuple.__new__(Change, fields))  # several times faster than the constructor
             elif (name := words[0].upper()) == b"SELECT":
                 database = int(words[1])
             elif name in (b"MULTI", b"EXEC"):

@@ -17,17 +17,25 @@ def json_line(change: Change) -> str:
     if not keys:
         more = f',"flush":{json_text(name)},"slots":{json.dumps(slots, separators=(",", ":"))}'
         name, arguments = change.command
-    time = f'"{event_time(time_ms)}"' if time_ms else "null"
     return (
-        f'{{"id":"{shard}:{place}","time":{time},"db":{database},"command":{json_text(name)},'
+        f'{{"id":"{shard}:{place}",{_shared_fields(time_ms, database, name)},'
         f'"keys":{json_texts(keys)},"args":{json_texts(arguments)},"last":{"true" if is_last else "false"}'
         f"{more}}}"
     )
 
 
+@lru_cache(maxsize=1024)
+def _shared_fields(time_ms: int, database: int, name: bytes) -> str:
+    """Return the fields that many consecutive changes have in common."""
+    time = f'"{event_time(time_ms)}"' if time_ms else "null"
+    return f'"time":{time},"db":{database},"command":{json_text(name)}'
+
+
 def json_texts(words: Sequence[bytes]) -> str:
     """Return `words` as a JSON array of `json_text`."""
     try:
+        if len(words) == 1:
+            return f"[{encode_basestring_ascii(words[0].decode())}]"
         return f"[{','.join(map(encode_basestring_ascii, map(bytes.decode, words)))}]"
     except UnicodeDecodeError:
         return f"[{','.join(map(json_text, words))}]"
