@@ -7,6 +7,8 @@
    one that may have had an effect. So the replies to the client's other commands are not lost.
 5. A write that stays in doubt gets INDOUBT, because a library would repeat the whole pipeline after a close.
    A router with `--in-doubt close` disconnects the client instead, unless that client uses another shard.
+6. A module's command that was in flight when the engine crashed gets REFUSED instead of being sent again,
+   because it may crash the next engine too. The primary's report says whether there was a crash.
 
 The temporary connection is a `ForwardingLane` too, so its own loss is settled in the same way.
 """
@@ -19,9 +21,10 @@ from azimuth.cluster.errors import ClientRefused, InDoubt, ReplyError
 from azimuth.cluster.forwarder.forwarding_lane import ForwardingLane, Loss
 from azimuth.cluster.forwarder.handshake import Guest, Refusal
 from azimuth.cluster.front.clients.close_reasons import CloseReason
-from azimuth.cluster.front.forwarding.forwarded import Forwarded, Request, RequestKind
+from azimuth.cluster.front.commands.routes import NO_LAYOUT, ROUTES, decode_report
+from azimuth.cluster.front.forwarding.forwarded import Forwarded, Request, RequestKind, has_module_command
 from azimuth.cluster.front.lanes.lane import Queued, ReplyTo
-from azimuth.cluster.front.protocol.resp import OK
+from azimuth.cluster.front.protocol.resp import OK, encode_command
 from azimuth.cluster.front.settlement.protocol import NoReply, Outcome, Query, parse_outcomes
 from azimuth.cluster.shard.ledger import REPLY_LOST
 from azimuth.cluster.types import NodeId
@@ -33,6 +36,9 @@ _IN_DOUBT: Final = (
     "The connection to the primary was lost, and {}, so this command may or may not have been executed"
 )
 _NOT_ACCEPTED: Final = InDoubt(_IN_DOUBT.format("the client is no longer accepted there"))
+_MAY_HAVE_CRASHED: Final = ClientRefused.because(
+    "the engine crashed while this command of a module was in flight, and the command may have caused that"
+)
 # It begins like a node's error (front/session/pipeline_writes.py), but a router must not take it for one.
 _NO_PRIMARY: Final = "The shard has no serving primary, so the command was not executed"
 
@@ -52,6 +58,11 @@ class ResumptionHost(Protocol):
     def on_answered(self, resumption: Resumption) -> None: ...
     def on_failed(self, resumption: Resumption) -> None: ...
     def on_ended(self, resumption: Resumption) -> None: ...
+
+
+def _is_suspect(request: Request) -> bool:
+    """Return whether a request has been sent, and has a command of a module."""
+    return request.since is not None and has_module_command(request.raw)
 
 
 class _Resent(Queued):
@@ -91,6 +102,7 @@ class Resumption:
         self._answered = 0  # how many of the requests
         self._is_queried = False  # `_outcomes` is known
         self._outcomes: dict[int, Outcome] = {}  # by number
+        self._has_engine_crashed: bool | None = None  # None until a module's command needs the answer
         self._refused_with: ClientRefused | None = None  # the primary's, until it accepts a connection
         self._resend_failure = CloseReason.REPEATED_FAILURE  # why the temporary connection was not settled
 
@@ -270,7 +282,10 @@ class Resumption:
         return request.kind is RequestKind.UNSETTLED
 
     def _reply_without_running(self, request: Request) -> bytes | None:
-        """Return the reply to a request that needed the lost WATCH. Returns None for any other request."""
+        """Return the reply to a request that may have crashed the engine, or that needed the lost WATCH.
+        Returns None for any other request."""
+        if self._has_engine_crashed and _is_suspect(request):
+            return _MAY_HAVE_CRASHED.resp()
         if request.kind is RequestKind.WATCHED_EXEC or request.is_watched:
             return b"_\r\n" if self.loss.lane.protocol == 3 else b"*-1\r\n"
         return OK if request.kind is RequestKind.WATCH else None
@@ -280,6 +295,10 @@ class Resumption:
         assert lane is not None, "the primary has answered on it"
         if self.has_ended or self.refusal is not None or self.loss.lane.resends >= RESENDS_MAX:
             self.finish(CloseReason.ABANDONED if self.has_ended else CloseReason.REPEATED_FAILURE)
+            return
+        if self._has_engine_crashed is None and any(map(_is_suspect, self._unanswered)):
+            receiver = Forwarded(ReplyTo(self._on_report), RequestKind.UNSETTLED)
+            lane.submit(receiver, encode_command([ROUTES, NO_LAYOUT]))
             return
         self.is_delayed = not self._host.may_resend()
         if self.is_delayed:
@@ -293,6 +312,14 @@ class Resumption:
                 resent = _Resent(self._guest, request.replies, self._answer)
                 receiver = Forwarded(resent, request.kind, blocks=request.blocks)
                 lane.submit_block(receiver, request.raw, request.replies - 1, resent)
+
+    def _on_report(self, reply: bytes) -> None:
+        if reply[:1] != b"$":
+            self.on_lane_lost()
+            return
+        bound, report = self.loss.lane.connection.bound, decode_report(reply.partition(b"\r\n")[2][:-2])
+        self._has_engine_crashed = bound is not None and report.crash_term >= bound.term
+        self._resend()
 
     def _answer_with(self, request: Request, last_reply: bytes) -> None:
         """Answer a request of whose replies only the last reaches the client."""

@@ -7,7 +7,7 @@ their ids, and connections by their index.
 import hashlib
 from collections.abc import Mapping, Sequence
 
-from azimuth.cluster.front.forwarding.forwarded import Request, RequestKind
+from azimuth.cluster.front.forwarding.forwarded import Request, RequestKind, has_module_command
 from azimuth.cluster.front.native.admission import OpeningTarget
 from azimuth.cluster.front.native.core import (
     BatchHandoff,
@@ -278,7 +278,10 @@ class UpstreamBinding(Guarded):
         upstream = lib.upstream_find(self._front, number)
         is_awaited = upstream and upstream.next_number and not upstream.client.must_close
         replies = _in_flight(upstream) if is_awaited else []
-        return bool(replies) and not (any(one.is_done for one in replies) or lib.forward_may_repeat(upstream))
+        if not replies or any(one.is_done for one in replies):
+            return False
+        commands = upstream.lane.gathered.commands
+        return not lib.forward_may_repeat(upstream) or has_module_command(contents(commands))
 
     @locked
     def has_client_ended(self, number: int) -> bool:

@@ -148,6 +148,7 @@ class Gossiping(Part):
             grace_us,
             founder_id=self._founder_id,
             envelopes=tuple([Envelope(tag.value, body) for tag, body in bodies.items()]),
+            crash_term=shard_map.health.crash_term,
         )
 
     def send_to_all(self) -> None:
@@ -202,6 +203,8 @@ class Gossiping(Part):
             if is_new and self._loading and shard == context.shard.id and leader != context.node_id:
                 self.send(leader)  # a new leader may have missed that this node is loading
         shard_map.health.record_loading(sender, gossip.loading)
+        if shard_map.health.crash_term < gossip.crash_term <= context.raft.term and self._is_member(sender):
+            shard_map.health.crash_term = gossip.crash_term
         if context.primary_of(shard_of(sender)) == sender:
             shard_map.health.record_silent(shard_of(sender), gossip.silent)
             if not (gossip.loading or self._is_member(sender)):

@@ -24,6 +24,7 @@ from azimuth.cluster.types import NodeId, ShardId
 from azimuth.cluster.version import OLDEST_VERSION, VERSION, too_old
 
 ROUTES: Final = b"AZIMUTH.ROUTES"
+NO_LAYOUT: Final = b"none"  # in place of a layout id: the report is wanted without a layout
 COMMANDS: Final = b"AZIMUTH.COMMANDS"
 ACTIVE_IDS_MAX: Final = 500  # in one poll, which must stay within the limits before a login
 ACTIVE_IDS_KEPT: Final = 20_000
@@ -84,6 +85,7 @@ class NodeReport(NamedTuple):
     login_lease_us: int = 0
     awaits_slots: bool = False  # its layout gives its shard slots that it does not serve yet
     cursor_mark: int = 0  # of its engine (front/commands/cursors.py)
+    crash_term: int = 0  # the last term in which its shard's primary lost its engine
 
 
 def layout_of(shard_map: ShardMap) -> Layout:

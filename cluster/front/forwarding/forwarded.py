@@ -5,6 +5,8 @@ from dataclasses import dataclass
 from enum import IntEnum
 from typing import Final
 
+import hiredis
+
 from azimuth.cluster.front.lanes.lane import Receiver
 from azimuth.cluster.front.protocol import command_sets
 from azimuth.cluster.front.protocol.command_table import CommandSpec, Disposition
@@ -43,6 +45,14 @@ class Request:
     number: int = 0  # 0 if it was sent without one
     since: int | None = None  # a log index that was committed before it was sent; None until it is sent
     is_watched: bool = False  # a transaction under WATCH, of any kind; it is never sent on another connection
+
+
+def has_module_command(raw: bytes) -> bool:
+    """Return whether one of the encoded commands `raw` belongs to a module. Those have a dot in the name."""
+    reader = hiredis.Reader()
+    reader.feed(raw)
+    names = (args[0].lower() for args in iter(reader.gets, False))
+    return any(b"." in name and not name.startswith(b"azimuth.") for name in names)
 
 
 def is_data_command(spec: CommandSpec) -> bool:

@@ -1,6 +1,6 @@
 """A node's replies to the polls of routers (front/commands/routes.py)."""
 
-from azimuth.cluster.front.commands.routes import Layout, NodeReport, layout_of
+from azimuth.cluster.front.commands.routes import NO_LAYOUT, Layout, NodeReport, layout_of
 from azimuth.cluster.front.protocol.command_table import CommandTable
 from azimuth.cluster.front.session.host import Authority
 from azimuth.cluster.node.context import NodeContext
@@ -41,7 +41,7 @@ class RouteReports:
             term=context.raft.term,
             is_primary=context.served_term() is not None,
             commit_index=context.raft.commit_index,
-            layout=None if layout.id.encode() == known_layout_id else layout,
+            layout=None if known_layout_id in (layout.id.encode(), NO_LAYOUT) else layout,
             opening_epoch=opening_epoch,
             users_version=context.users.access.version if context.users.is_known else None,
             login_lease_us=self._grant_login_lease(),
@@ -55,6 +55,7 @@ class RouteReports:
             zones=() if real_zone else sorted({node.az for node in context.topology.nodes}),
             awaits_slots=context.awaits_slots(),
             cursor_mark=cursor_mark,
+            crash_term=context.shard_map.health.crash_term,
             serves_reads=serves_reads,
             reads_several_slots=serves_in_c,
         )

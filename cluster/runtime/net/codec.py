@@ -208,6 +208,7 @@ def encode_message(message: PeerMessage) -> bytes:
                     silent=message.silent,
                     grace_us=message.grace_us,
                     founder_id=message.founder_id,
+                    crash_term=message.crash_term,
                     envelopes=[pb.Envelope(tag=tag, body=body) for tag, body in message.envelopes],
                 )
             )
@@ -445,6 +446,7 @@ def _gossip(body: pb.Gossip) -> Gossip:
         _number(body.grace_us, "grace_us"),
         _number(body.founder_id, "founder_id"),
         envelopes=tuple(Envelope(_name(one.tag, "tag"), one.body) for one in body.envelopes),
+        crash_term=_number(body.crash_term, "crash_term"),
     )
 
 

@@ -167,7 +167,7 @@ class Leadership(_message.Message):
     def __init__(self, shard: _Optional[str] = ..., term: _Optional[int] = ..., leader: _Optional[str] = ...) -> None: ...
 
 class Gossip(_message.Message):
-    __slots__ = ("leaderships", "access_version", "members", "slots_digest", "loading", "silent", "grace_us", "founder_id", "envelopes")
+    __slots__ = ("leaderships", "access_version", "members", "slots_digest", "loading", "silent", "grace_us", "founder_id", "envelopes", "crash_term")
     LEADERSHIPS_FIELD_NUMBER: _ClassVar[int]
     ACCESS_VERSION_FIELD_NUMBER: _ClassVar[int]
     MEMBERS_FIELD_NUMBER: _ClassVar[int]
@@ -177,6 +177,7 @@ class Gossip(_message.Message):
     GRACE_US_FIELD_NUMBER: _ClassVar[int]
     FOUNDER_ID_FIELD_NUMBER: _ClassVar[int]
     ENVELOPES_FIELD_NUMBER: _ClassVar[int]
+    CRASH_TERM_FIELD_NUMBER: _ClassVar[int]
     leaderships: _containers.RepeatedCompositeFieldContainer[Leadership]
     access_version: int
     members: _containers.RepeatedCompositeFieldContainer[MembersVersion]
@@ -186,7 +187,8 @@ class Gossip(_message.Message):
     grace_us: int
     founder_id: int
     envelopes: _containers.RepeatedCompositeFieldContainer[Envelope]
-    def __init__(self, leaderships: _Optional[_Iterable[_Union[Leadership, _Mapping]]] = ..., access_version: _Optional[int] = ..., members: _Optional[_Iterable[_Union[MembersVersion, _Mapping]]] = ..., slots_digest: _Optional[int] = ..., loading: _Optional[bool] = ..., silent: _Optional[_Iterable[str]] = ..., grace_us: _Optional[int] = ..., founder_id: _Optional[int] = ..., envelopes: _Optional[_Iterable[_Union[Envelope, _Mapping]]] = ...) -> None: ...
+    crash_term: int
+    def __init__(self, leaderships: _Optional[_Iterable[_Union[Leadership, _Mapping]]] = ..., access_version: _Optional[int] = ..., members: _Optional[_Iterable[_Union[MembersVersion, _Mapping]]] = ..., slots_digest: _Optional[int] = ..., loading: _Optional[bool] = ..., silent: _Optional[_Iterable[str]] = ..., grace_us: _Optional[int] = ..., founder_id: _Optional[int] = ..., envelopes: _Optional[_Iterable[_Union[Envelope, _Mapping]]] = ..., crash_term: _Optional[int] = ...) -> None: ...
 
 class Envelope(_message.Message):
     __slots__ = ("tag", "body")

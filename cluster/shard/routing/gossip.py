@@ -42,6 +42,7 @@ class Gossip:
     grace_us: int = 0
     founder_id: int = 0  # identifies the forming of the shard in which the sender took part; 0: none
     envelopes: tuple[Envelope, ...] = ()
+    crash_term: int = 0  # the sender's `KnownHealth.crash_term`
 
 
 @dataclass(frozen=True, slots=True)

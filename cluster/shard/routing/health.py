@@ -23,6 +23,7 @@ class Health(Enum):
 
 class KnownHealth:
     def __init__(self) -> None:
+        self.crash_term = 0  # the last term in which the leader of the own shard lost its engine
         self._loading: set[NodeId] = set()
         self._silent: dict[ShardId, frozenset[NodeId]] = {}
 

@@ -136,7 +136,7 @@ def test_messages_with_only_default_values_round_trip() -> None:
         SnapshotChunk(Index(0), "", 0, b"", 0),
         Gossip(()),
         Gossip((), envelopes=(Envelope("settings", b""), Envelope("of a later release", b"\xff"))),
-        Gossip((), loading=True, silent=(NodeId("0001-002"),)),
+        Gossip((), loading=True, silent=(NodeId("0001-002"),), crash_term=4),
     ):
         assert decode_message(encode_message(message)) == message
 
