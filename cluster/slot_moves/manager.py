@@ -185,8 +185,10 @@ class SlotMoves(SlotLedger):
 
     @property
     def has_limited_hold(self) -> bool:
-        """Whether a move holds commands, and will release them after a time. They must not time out."""
-        return self.export is not None and self.export.is_holding and self.export.can_stop
+        """Whether a move holds commands until a time limit, or until its change of owner commits. They must
+        not time out: a primary that cannot commit steps down, and their wait for a primary begins then."""
+        is_claiming = bool(self.unclaimed) and self.is_changing
+        return is_claiming or (self.export is not None and self.export.is_holding)
 
     @property
     def blocks_writes_to_any_key(self) -> bool:

@@ -277,3 +277,20 @@ def test_move_adds_no_foreign_keys_to_a_shard_with_postponed_searches(monkeypatc
     searched.host.has_postponed_searches = lambda: False
     move.finish(5 * SECOND)
     assert move.arrived == move.slots
+
+
+@pytest.mark.parametrize("slow_shard", [FIRST, SECOND_SHARD])
+def test_client_waits_for_a_change_of_owner_that_is_slow_to_commit(slow_shard):
+    world = with_shards()
+    key, old, new = key_of(world, FIRST), world.primary(FIRST), world.primary(SECOND_SHARD)
+    slow = world.primary(slow_shard)
+    host, propose = slow.node.moves.host, slow.node.moves.host.propose_slots
+    host.propose_slots = lambda record: world.at(world.now + 2 * SECOND, partial(propose, record))
+    assert world.client(old).call("SET", key, "value") == b"OK"
+    export = old.node.moves.start({key_slot(key.encode())}, SECOND_SHARD)
+    world.run_until(lambda: export.phase is source.Phase.DECIDE)
+    if slow is old:
+        assert str(world.client(old).call("GET", key)).startswith("MOVED")
+    else:
+        world.run_until(lambda: new.node.moves.unclaimed)
+        assert world.client(new).call("GET", key) == b"value"

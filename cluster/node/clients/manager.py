@@ -222,7 +222,7 @@ class Clients(Part):
         )
         self.errors = self.info.errors
         self._waiting = HeldClients(self._conditions)
-        self._no_timeout_until_us = 0  # waiting commands do not time out while blocked clients are unblocked
+        self._no_timeout_until_us = 0  # waiting commands do not time out while clients are unblocked or held
         self._unblock_queue = UnblockQueue(
             sessions, lambda: lanes.shared(self._local_route, 2, None), self._on_unblocked
         )
@@ -777,6 +777,8 @@ class Clients(Part):
         if self.open_sessions.has_lost_subscriptions and self._takes_subscriptions:
             self.open_sessions.renew_subscriptions(self.lanes.engine_of)
         if self._waiting:
+            if self._context.moves.has_limited_hold:
+                self._no_timeout_until_us = now_us + self._context.settings.unavailable_wait_us
             self._waiting.retry_due(now_us, may_time_out=now_us >= self._no_timeout_until_us)
         if self._lane_queue:
             self.turns.expect(len(self.sessions) * UNBLOCK_BYTES_PER_SESSION)
