@@ -7,16 +7,17 @@ from typing import Any, Final
 
 import click
 
-from azimuth.cli.changes.options import key_filter_of, login_options, now_ms, parse_start, parse_until
+from azimuth.cli.changes.options import key_filter_of, parse_start, parse_until
 from azimuth.cli.changes.printing import print_for_terminal, print_lines, print_summary
 from azimuth.cli.changes.to_stream import append_to_stream, check_stream_options, stream_options
 from azimuth.cli.options import dir_option
-from azimuth.cli.snapshot.restore import read_login
+from azimuth.cli.snapshot.restore import login_options, read_login
 from azimuth.cluster.changes.commands.feed import Feed
 from azimuth.cluster.changes.commands.to_stream import StreamFeed, StreamOptions
 from azimuth.cluster.changes.events import Change
 from azimuth.cluster.changes.reader import NOW, FeedGone, Now
 from azimuth.cluster.control.local.launcher import Launcher
+from azimuth.cluster.control.slowness import now_ms
 
 SUMMARY_MS: Final = 3_600_000
 
@@ -33,7 +34,7 @@ SUMMARY_MS: Final = 3_600_000
 )
 @click.option("--json", "as_json", is_flag=True, help="Print JSON lines also on a terminal.")
 @stream_options
-@login_options
+@login_options("one who may follow it like a replica")
 @dir_option
 def changes(
     patterns: tuple[str, ...],

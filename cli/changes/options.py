@@ -1,36 +1,19 @@
 """The options that `azimuth changes` and `azimuth undo` share."""
 
 import os
-import time
-from collections.abc import Callable, Sequence
-from typing import Any
+from collections.abc import Sequence
 
-import click
-
-from azimuth.cli.options import GivenFile
 from azimuth.cluster.archive.commands.times import parse_time
 from azimuth.cluster.changes.key_filter import KeyFilter
 from azimuth.cluster.changes.reader import NOW, Now
 from azimuth.cluster.changes.tokens import Token, decode_token
+from azimuth.cluster.control.slowness import now_ms
 from azimuth.cluster.errors import ConfigError, shown
-
-
-def login_options[Command: Callable[..., Any]](command: Command) -> Command:
-    """Add `user` and `password_file`, for `read_login`."""
-    user = click.option("--user", help="If the cluster has users: one who may follow it like a replica.")
-    password = click.option(
-        "--password-file", type=GivenFile("r"), help="This user's password; - reads the standard input."
-    )
-    return user(password(command))
 
 
 def key_filter_of(patterns: Sequence[str], names: Sequence[str] = ()) -> KeyFilter:
     """Return the filter for keys as the shell has passed them, which need not be UTF-8."""
     return KeyFilter([os.fsencode(each) for each in patterns], [os.fsencode(each) for each in names])
-
-
-def now_ms() -> int:
-    return time.time_ns() // 1_000_000
 
 
 def parse_until(text: str) -> Now | int:

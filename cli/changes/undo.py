@@ -10,10 +10,10 @@ from typing import Any, Final
 
 import click
 
-from azimuth.cli.changes.options import login_options, now_ms, parse_until
+from azimuth.cli.changes.options import parse_until
 from azimuth.cli.options import dir_option, json_option
 from azimuth.cli.output import print_json
-from azimuth.cli.snapshot.restore import read_login
+from azimuth.cli.snapshot.restore import login_options, read_login
 from azimuth.cli.snapshot.stores import bar, open_store
 from azimuth.cli.snapshot.to_time import choose_time
 from azimuth.cluster.archive.catalog import list_cluster_ids
@@ -26,7 +26,7 @@ from azimuth.cluster.changes.commands.undo import Undo
 from azimuth.cluster.changes.commands.undo_writer import Action, Outcome
 from azimuth.cluster.changes.reader import NOW
 from azimuth.cluster.control.local.launcher import Launcher
-from azimuth.cluster.control.slowness import slowness
+from azimuth.cluster.control.slowness import now_ms, slowness
 from azimuth.cluster.errors import ConfigError, counted, shown
 from azimuth.cluster.operations.waiting import Waiter
 from azimuth.cluster.system.valkey.binary import find_engine
@@ -57,7 +57,7 @@ _SUMMARIES: Final = {  # after a run, and after a dry run
 @click.argument("more_patterns", nargs=-1, metavar="[PATTERN]...")
 @click.option("--dry-run", is_flag=True, help="List what would happen to each key, and change nothing.")
 @click.option("--replace", is_flag=True, help="Also overwrite keys that were written after --until.")
-@login_options
+@login_options("one who may follow it like a replica, and write the keys")
 @dir_option
 @json_option
 def undo(

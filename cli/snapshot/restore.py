@@ -67,15 +67,20 @@ def new_cluster_options[Command: Callable[..., Any]](command: Command) -> Comman
 dry_run_option = click.option("--dry-run", is_flag=True, help="Only show what would be written, and where.")
 
 
-def running_cluster_options[Command: Callable[..., Any]](command: Command) -> Command:
-    user = click.option("--user", help="If the cluster has users: a user with all rights.")
+def login_options[Command: Callable[..., Any]](who: str) -> Callable[[Command], Command]:
+    """Return a decorator that adds `user` and `password_file`, for `read_login`. `who` describes the user."""
+    user = click.option("--user", help=f"If the cluster has users: {who}.")
     password = click.option(
         "--password-file", type=GivenFile("r"), help="This user's password; - reads the standard input."
     )
+    return lambda command: user(password(command))
+
+
+def running_cluster_options[Command: Callable[..., Any]](command: Command) -> Command:
     no_pause = click.option(
         "--no-pause", is_flag=True, help="Write key by key: slower, but a running cluster serves throughout."
     )
-    return user(password(no_pause(command)))
+    return login_options("a user with all rights")(no_pause(command))
 
 
 @click.command()

@@ -23,6 +23,11 @@ QUIET_START_S = 0.02  # start-up time of a bare interpreter on an idle machine
 MEASURED_MOST = 20.0
 
 
+def now_ms() -> int:
+    """Return the Unix time in milliseconds."""
+    return time.time_ns() // 1_000_000
+
+
 class SystemClock(CommandClock):
     """The real time, and the slowness of this machine."""
 
@@ -30,7 +35,7 @@ class SystemClock(CommandClock):
         return time.monotonic()
 
     def unix_ms(self) -> int:
-        return time.time_ns() // 1_000_000
+        return now_ms()
 
     def sleep(self, seconds: float, /) -> None:
         time.sleep(seconds)

@@ -8,13 +8,13 @@ import json
 import re
 import sqlite3
 import threading
-import time
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
 
+from azimuth.cluster.control.slowness import now_ms
 from azimuth.cluster.errors import AzimuthError
 
 FORMAT_VERSION: Final = 1
@@ -96,10 +96,6 @@ class ServiceEvent:
     kind: str  # "cluster", "snapshot", "acl", "user", "parameter-group", "subnet-group"
     source: str
     message: str
-
-
-def now_ms() -> int:
-    return time.time_ns() // 1_000_000
 
 
 class Records:

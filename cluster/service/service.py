@@ -7,11 +7,12 @@ from typing import Any
 
 from azimuth.cluster.control.audit import Asker, act, asker, on_behalf
 from azimuth.cluster.control.local.up import UpOptions
+from azimuth.cluster.control.slowness import now_ms
 from azimuth.cluster.errors import AzimuthError
 from azimuth.cluster.service.audit import ASKED, without_passwords
 from azimuth.cluster.service.jobs import Jobs, Progress
 from azimuth.cluster.service.operations import SNAPSHOTS, WORK, Task
-from azimuth.cluster.service.records import ClusterRecord, Job, now_ms
+from azimuth.cluster.service.records import ClusterRecord, Job
 from azimuth.cluster.service.registry import Cluster, Registry, check_name
 
 

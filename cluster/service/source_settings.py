@@ -17,10 +17,10 @@ from azimuth.cluster.backups.commands.locations import open_repository
 from azimuth.cluster.backups.commands.snapshot_profile import open_profile
 from azimuth.cluster.backups.profile import PARAMETERS, ClusterProfile
 from azimuth.cluster.control.settings import effective_config
+from azimuth.cluster.control.slowness import now_ms
 from azimuth.cluster.errors import AzimuthError
 from azimuth.cluster.node.setting_names import STORE_PREFIX
 from azimuth.cluster.runtime.settings.schema import NETWORK_ALLOW, values_of
-from azimuth.cluster.service.records import now_ms
 from azimuth.cluster.service.registry import Cluster, Registry
 
 KIND: Final = "source-settings"  # of the records, whose names are cluster ids

@@ -12,7 +12,7 @@ from azimuth.cluster.backups.commands.restore import run
 from azimuth.cluster.backups.commands.restore.key_writer import RestoreFailed
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.settings import effective_config
-from azimuth.cluster.service.records import now_ms
+from azimuth.cluster.control.slowness import now_ms
 from azimuth.cluster.system.security.pem import redis_py_options
 from tests.backups.real_clusters import port_of, refusal, snapshot_json
 from tests.e2e.point_in_time import pass_a_second

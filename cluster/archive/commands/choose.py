@@ -20,6 +20,7 @@ from azimuth.cluster.archive.commands.times import time_text
 from azimuth.cluster.archive.layout import ClusterInfo
 from azimuth.cluster.archive.plan import NotRestorable, RestorePlan, plan_restore
 from azimuth.cluster.backups.commands.catalog import IncompleteData, Report
+from azimuth.cluster.control.slowness import now_ms
 from azimuth.cluster.errors import ConfigError, shown
 from azimuth.cluster.operations.waiting import Waiter
 
@@ -81,7 +82,7 @@ def choose_plan(
     times that can be restored, or ArchiveDamaged. `catalog` is a listing that the caller has just made.
     """
     report("reading the archive", 0, 0)
-    listed_ms, catalog = _now_ms(), catalog or Catalog(store, cluster_id)
+    listed_ms, catalog = now_ms(), catalog or Catalog(store, cluster_id)
     cluster = identify_cluster(catalog)
     if time_ms is None:
         archive = summarize(catalog)
@@ -100,20 +101,20 @@ def choose_plan(
             plan = with_relisting(catalog, partial(plan_restore, time_ms=time_ms))
             if not plan.idle_shards or time_ms + IDLE_LAG_MS <= listed_ms:
                 return Choice(catalog, cluster, plan)
-            if time_ms > _now_ms():
+            if time_ms > now_ms():
                 raise NotRestorable("that is in the future")
         except NotRestorable as error:
-            archive, now_ms = summarize(catalog), _now_ms()
+            archive, at_ms = summarize(catalog), now_ms()
             end_ms = archive.ranges[-1][1] if archive.ranges else time_ms - 1
-            if not now_ms - RUNNING_LAG_MS < end_ms < time_ms <= now_ms or waiter.deadline.has_passed:
-                why = _why_not(archive, time_ms, now_ms, str(error))
+            if not at_ms - RUNNING_LAG_MS < end_ms < time_ms <= at_ms or waiter.deadline.has_passed:
+                why = _why_not(archive, time_ms, at_ms, str(error))
                 raise NotRestorable(
                     f"{time_text(time_ms)} cannot be restored from the log archive of {archive.label}: "
                     f"{why}; {archive.ranges_text()}"
                 ) from None
         report(f"waiting for the archive to reach {time_text(time_ms)}", 0, 0)
         waiter.sleep()
-        listed_ms = _now_ms()
+        listed_ms = now_ms()
         catalog.refresh()
 
 
@@ -131,10 +132,6 @@ def check_complete(choice: Choice) -> None:
                 advice = f"`--to-time {time_text(time_ms)}` restores the last complete data"
                 break
     raise IncompleteData(choice.label, choice.plan.incomplete, advice)
-
-
-def _now_ms() -> int:
-    return time.time_ns() // 1_000_000
 
 
 def _why_empty(catalog: Catalog) -> str:

@@ -1,6 +1,5 @@
 """The old values of an undo, which a temporary engine holds, and their comparison with a cluster's."""
 
-import time
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import batched
 from typing import Any, Final, NamedTuple
@@ -8,6 +7,7 @@ from typing import Any, Final, NamedTuple
 from azimuth.cluster.archive.commands.scratch_data import SCAN_KEYS, ScratchData
 from azimuth.cluster.backups.commands.restore.shard_link import Words
 from azimuth.cluster.backups.commands.scratch_engine import BATCH_BYTES, Scratch
+from azimuth.cluster.control.slowness import now_ms
 from azimuth.cluster.lua_files import load_lua
 from azimuth.cluster.rdb.encoding import read_string
 from azimuth.cluster.rdb.large_values import LargeValue
@@ -148,7 +148,3 @@ def read_command(names: Sequence[bytes], bytes_max: Sequence[int]) -> Words:
     """Return the command that reads a `KeyState` of each key. It leaves out the payload of a key that needs
     more memory than its entry in `bytes_max`, unless that is negative."""
     return ("EVAL", _READ, len(names), *names, *bytes_max)
-
-
-def now_ms() -> int:
-    return time.time_ns() // 1_000_000

@@ -20,6 +20,7 @@ from azimuth.cluster.changes.to_stream.trimming import Trimmer
 from azimuth.cluster.changes.to_stream.writer import Progress, Settings, StreamWriter
 from azimuth.cluster.changes.tokens import Token, decode_token
 from azimuth.cluster.control.local.launcher import Launcher
+from azimuth.cluster.control.slowness import now_ms
 
 ENTRY_BYTES_MAX: Final = 1 << 20
 PAUSE_S: Final = 0.02  # while the writer waits for its next attempt
@@ -61,10 +62,6 @@ def _as_options(key_filter: KeyFilter) -> str:
     return "" if key_filter.matches_all else shlex.join(words)
 
 
-def _now_ms() -> int:
-    return time.time_ns() // 1_000_000
-
-
 class StreamFeed:
     """One process's feed into a stream. Other threads may read its public attributes."""
 
@@ -88,27 +85,27 @@ class StreamFeed:
     def run(self, report: Callable[[str], None]) -> None:
         """Append changes, forever or up to `until`, and report each change of state. Raises AzimuthError."""
         options, writer, reported = self._options, self.writer, ""
-        until_ms = _now_ms() if options.until is NOW else options.until
+        until_ms = now_ms() if options.until is NOW else options.until
         with (
             Feed(self._launcher, self._login, options.key_filter, options.start or NOW) as self._feed,
             closing(SlotConnection(self._launcher, self._login)) as connection,
         ):
             while True:
-                now_ms = _now_ms()
-                if writer.is_due(now_ms):
-                    self._exchange(connection, now_ms)
+                at_ms = now_ms()
+                if writer.is_due(at_ms):
+                    self._exchange(connection, at_ms)
                     if (state := self._describe_state()) not in ("", reported):
                         report(reported := state)
                 elif writer.wants_changes and self._read():
                     continue
-                elif until_ms is not None and self._has_ended(now_ms, until_ms):
+                elif until_ms is not None and self._has_ended(at_ms, until_ms):
                     return
                 else:
                     time.sleep(PAUSE_S)
 
-    def _has_ended(self, now_ms: int, until_ms: int) -> bool:
+    def _has_ended(self, at_ms: int, until_ms: int) -> bool:
         if self.writer.is_reading:
-            return self._feed.reader.is_finished and not self.writer.has_to_append(now_ms)
+            return self._feed.reader.is_finished and not self.writer.has_to_append(at_ms)
         return self.writer.time_ms > until_ms
 
     def _restart(self, token: str | None) -> None:
@@ -135,13 +132,13 @@ class StreamFeed:
             self.writer.store_token()
         return True
 
-    def _exchange(self, connection: SlotConnection, now_ms: int) -> None:
+    def _exchange(self, connection: SlotConnection, at_ms: int) -> None:
         try:
-            connection.run(self.writer.exchange(now_ms))
+            connection.run(self.writer.exchange(at_ms))
         except TryLater as error:
-            self._failing_since_ms = self._failing_since_ms or now_ms
+            self._failing_since_ms = self._failing_since_ms or at_ms
             # The redirects of an outage alternate with its real error.
-            if _now_ms() - self._failing_since_ms > PROBLEM_MS and not str(error).startswith("MOVED"):
+            if now_ms() - self._failing_since_ms > PROBLEM_MS and not str(error).startswith("MOVED"):
                 self.problem = self.problem or f"cannot append to {self.key}, and keeps trying: {error}"
         else:
             self.problem, self._failing_since_ms = "", 0

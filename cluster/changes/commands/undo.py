@@ -24,13 +24,14 @@ from azimuth.cluster.changes.changed_keys import (
     written_keys,
 )
 from azimuth.cluster.changes.commands.feed import Feed
-from azimuth.cluster.changes.commands.old_values import OldValues, now_ms
+from azimuth.cluster.changes.commands.old_values import OldValues
 from azimuth.cluster.changes.commands.undo_writer import Outcome, UndoWriter
 from azimuth.cluster.changes.events import Change
 from azimuth.cluster.changes.key_filter import KeyFilter
 from azimuth.cluster.changes.reader import NOW, Now
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.settings import effective_config
+from azimuth.cluster.control.slowness import now_ms
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.shard.routing.slots import key_slot
 

@@ -34,11 +34,11 @@ from azimuth.cluster.changes.commands.old_values import (
     OldValues,
     has_same_metadata,
     hash_fields,
-    now_ms,
     read_command,
 )
 from azimuth.cluster.changes.commands.undo_link import UndoLink
 from azimuth.cluster.control.local.launcher import Launcher
+from azimuth.cluster.control.slowness import now_ms
 from azimuth.cluster.errors import AzimuthError
 from azimuth.cluster.lua_files import load_lua
 from azimuth.cluster.rdb.payload import has_expiring_fields

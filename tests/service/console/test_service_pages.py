@@ -7,11 +7,11 @@ import pytest
 from playwright.sync_api import expect
 
 from azimuth.cluster.access.acl import Access, change
+from azimuth.cluster.control.slowness import now_ms
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.service import source_settings
 from azimuth.cluster.service.console import details, scenarios
 from azimuth.cluster.service.console.scenarios import Scenarios
-from azimuth.cluster.service.records import now_ms
 from azimuth.cluster.service.service import Service
 from azimuth.cluster.service.status_cache import CachedStatus
 from tests.service.console.browser import chromium, in_browser, opened
