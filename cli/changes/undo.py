@@ -106,6 +106,12 @@ def undo(
                 "undone. If that is part of the damage, repeat the command with a later --until",
                 err=True,
             )
+        if work.early_changes:
+            click.echo(
+                f"azimuth: {counted(work.early_changes, 'change')} within 100 ms of --from, on either side, "
+                "will be undone",
+                err=True,
+            )
         if work.has_changes:
             old = _replayer_at(launcher, from_ms)
             if work.has_later_deletions:

@@ -4,7 +4,7 @@ One reader outside the nodes merges the shards' logs. Read the files in this ord
 
 1. What is read: logs.py defines a position in a shard's log, and the interface to the nodes' logs.
    log_client.py implements it with the requests of log_protocol.py, which log_server.py answers on a node,
-   with log_times.py and log_database.py.
+   with log_times.py, log_database.py and begun_streams.py.
    archived_logs.py reads the same from the log archive.
 2. What comes out: events.py has a change, and tokens.py the position of a whole feed.
 3. How: decoder.py turns one shard's effects into changes, with the patterns of key_filter.py. merger.py

@@ -1,17 +1,21 @@
 """The keys that an undo concerns: those that changed between its two times, and those written afterwards.
 
 The log does not tell an expiry from a client's UNLINK or HDEL. So such a deletion after the second time
-counts as a write, until `discount_expiry` shows that the key or the field was due to expire.
+counts as a write, until `discount_expiry` shows that the key or the field was due to expire by the next time
+mark. That mark follows a write within 100 ms.
 """
 
 import re
+from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Final, NamedTuple
 
 from azimuth.cluster.changes.events import Change
+from azimuth.cluster.changes.logs import TimePoint
 from azimuth.cluster.engine.protocol import DATABASES
 from azimuth.cluster.shard.routing.slots import key_slot, key_slots, slots_in
+from azimuth.cluster.types import ShardId
 
 TEMPORARY_SUFFIX: Final = b":azimuth-undo-"  # follows the name of a key whose large value is being built
 TIME_ERROR_MS: Final = 2_000  # a change has the time of the last mark, and an idle shard has one each second
@@ -28,15 +32,27 @@ class ChangedKeys:
 
     def __init__(self, matches: Callable[[bytes], bool]) -> None:
         self.temporary: dict[Key, Key] = {}  # the temporary keys of any undo, and the key that each is for
-        # For keys with no later change except deletions: the time of each, by hash field; None is the key.
-        self.deletions: dict[Key, dict[bytes | None, int]] = {}
+        # For keys with no later change except deletions: the first of each hash field; None is the key.
+        self.deletions: dict[Key, dict[bytes | None, Change]] = {}
         self._matches = matches
+        self._times = defaultdict[ShardId, list[TimePoint]](list)
         self._changed: set[Key] = set()
         self._flushed = defaultdict[int, set[int]](set)  # slots by database; includes the swapped databases
         self._swapped: set[int] = set()
         self._written_later: set[Key] = set()
         self._restored_later: set[Key] = set()
         self._flushed_later = defaultdict[int, set[int]](set)
+
+    def add_times(self, shard: ShardId, points: Sequence[TimePoint]) -> None:
+        """Record a shard's next time points. They may repeat earlier ones."""
+        known = self._times[shard]
+        known += [it for it in points if it.time_ms and (not known or it.offset > known[-1].offset)]
+
+    def latest_ms(self, change: Change) -> int | None:
+        """Return a time by which `change` had been made, or None if no later point is known yet."""
+        points = self._times[change.shard]
+        at = bisect_right(points, change.offset, key=lambda it: it.offset)
+        return min(points[at].time_ms, change.time_ms + TIME_ERROR_MS) if at < len(points) else None
 
     def add(self, change: Change) -> None:
         """Record a change between the two times."""
@@ -57,9 +73,9 @@ class ChangedKeys:
             else:
                 self._restored_later.discard(key)
             if change.name in (b"UNLINK", b"HDEL") and key not in self._written_later:
-                times = self.deletions.setdefault(key, {})
+                deletions, brief = self.deletions.setdefault(key, {}), change._replace(arguments=(), keys=())
                 for field in change.arguments[1:] if change.name == b"HDEL" else [None]:
-                    times.setdefault(field, change.time_ms)
+                    deletions.setdefault(field, brief)
             else:
                 self._written_later.add(key)
                 self.deletions.pop(key, None)
@@ -74,8 +90,10 @@ class ChangedKeys:
     def discount_expiry(self, key: Key, expiry_ms: Mapping[bytes | None, int]) -> None:
         """Forget the later deletions of `key` if all were expiries. `expiry_ms` has the expiry times that the
         key and its fields had at the second time, in the form of `deletions`."""
-        deletions = self.deletions[key].items()
-        if all(what in expiry_ms and expiry_ms[what] <= at_ms + TIME_ERROR_MS for what, at_ms in deletions):
+        if all(
+            what in expiry_ms and expiry_ms[what] <= (self.latest_ms(change) or change.time_ms)
+            for what, change in self.deletions[key].items()
+        ):
             del self.deletions[key]
 
     def slots(self) -> set[int]:

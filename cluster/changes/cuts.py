@@ -11,8 +11,10 @@ from functools import partial, reduce
 from azimuth.cluster.archive.marks import MarkFormat
 from azimuth.cluster.changes.archived_logs import ArchivedLogs
 from azimuth.cluster.changes.decoder import database_after, own_slots
+from azimuth.cluster.changes.log_times import INTERVAL_MS
 from azimuth.cluster.changes.logs import Cut, LiveLogs, LogRun, LogStart, TimePoint
 from azimuth.cluster.changes.tokens import Position, ShardToken, Token
+from azimuth.cluster.errors import AzimuthError
 from azimuth.cluster.shard.log_reader import LogPositionGone
 from azimuth.cluster.shard.routing.slot_ownership import Ownership, Run, Since
 from azimuth.cluster.types import SLOT_COUNT, Offset, ShardId, Slot
@@ -30,7 +32,16 @@ def answer[T](ask: Callable[[], T | None]) -> Steps[T]:
 def with_marks(run: LogRun, marks: MarkFormat) -> LogRun:
     """Return a node's `run` with its time marks among its times."""
     found = [TimePoint(Offset(run.start.offset + it.end), it.time_ms) for it in marks.marks(run.effects)]
-    return run._replace(times=sorted([*run.times, *found], key=lambda it: it.offset)) if found else run
+    known = (point for point in run.times if point.time_ms)
+    return run._replace(times=sorted([*known, *found], key=lambda it: it.offset)) if found else run
+
+
+class UnknownTimes(AzimuthError):
+    """A feed is to end in a period for which no running member knows the times of its changes."""
+
+    def __init__(self, shard: ShardId, following_ms: int | None) -> None:
+        super().__init__(f"no running member of shard {shard} knows which changes came before that time")
+        self.following_ms = following_ms  # the first later time that is known
 
 
 class Cuts:
@@ -47,18 +58,22 @@ class Cuts:
             return None
         return Cut(start, start.point.offset)
 
-    def at(self, shard: ShardId, time_ms: int) -> Steps[Cut | None]:
+    def at(self, shard: ShardId, time_ms: int, *, is_end: bool) -> Steps[Cut | None]:
         """Return the shard's place at `time_ms`, or None if it had been removed by then. Raises
-        LogPositionGone if neither its log nor its archive reaches back that far."""
+        LogPositionGone if neither its log nor its archive reaches back that far.
+
+        If the time lies in a gap, the place is the gap's beginning. A feed that ended there would miss
+        changes, so that raises UnknownTimes if `is_end`.
+        """
         cut, is_exact = (None, False) if self._archive is None else self._archive.cut(shard, time_ms)
         if is_exact:
             return cut
         if shard in self._live.shards():
             with suppress(LogPositionGone):
                 if cut is not None:
-                    return (yield from self._search(shard, cut, time_ms))[0]
+                    return (yield from self._search(shard, cut, time_ms, is_end=is_end))[0]
             first = yield from answer(partial(self._live.first, shard))
-            cut, _ = yield from self._search(shard, Cut(first, first.point.offset), time_ms)
+            cut, _ = yield from self._search(shard, Cut(first, first.point.offset), time_ms, is_end=is_end)
             if 0 < cut.start.time_ms <= time_ms:
                 return cut
         elif cut is not None:
@@ -93,30 +108,36 @@ class Cuts:
             earliest = max(earliest, min(filter(None, times)))
         return earliest
 
-    def _search(self, shard: ShardId, cut: Cut, time_ms: int) -> Steps[tuple[Cut, int | None]]:
+    def _search(
+        self, shard: ShardId, cut: Cut, time_ms: int, *, is_end: bool = False
+    ) -> Steps[tuple[Cut, int | None]]:
         """Read a node's log from `cut` on. Returns the last place that is not later than `time_ms`, or `cut`
         if there is none, and the first later time if there is one."""
         start, offset = cut
         end = (yield from answer(partial(self._live.last, shard))).point
-        while start.point.index < end.index:
+        following_ms, in_gap = None, False
+        while start.point.index < end.index and following_ms is None:
             run = yield from answer(partial(self._live.read, shard, start.point, start.origin_id))
             base, records = run.start.offset, list(run.records)
             for place, point_ms in (*with_marks(run, self._marks).times, (run.end.offset, None)):
                 if place < offset:
                     continue
                 if point_ms is not None and point_ms > time_ms:
-                    return cut, point_ms
+                    following_ms = point_ms
+                    break
                 # A record at a point's offset follows that point, except at the end of the run.
                 while records and (records[0].offset < place or point_ms is None):
                     if (record := records.pop(0).record).version > start.record.version:
                         start = start._replace(record=record)
                 database = database_after(run.effects, offset - base, place - base, start.database)
                 start, offset = start._replace(database=database), place
-                if point_ms is not None:
+                if point_ms is not None and not (in_gap := not point_ms):
                     cut = Cut(start._replace(time_ms=point_ms), place)
             start = start._replace(point=run.end)
             yield True
-        return cut, None
+        if is_end and in_gap and time_ms > cut.start.time_ms + INTERVAL_MS:
+            raise UnknownTimes(shard, following_ms)
+        return cut, following_ms
 
 
 def shard_token(shard: ShardId, cut: Cut) -> ShardToken:

@@ -30,6 +30,10 @@ class Change(NamedTuple):
         return f"{self.shard}:{self.place}"
 
     @property
+    def offset(self) -> int:
+        return int(self.place.partition(".")[0])
+
+    @property
     def command(self) -> tuple[bytes, Sequence[bytes]]:
         """The name and the arguments that repeat the change on one server with the data of all shards. A
         shard's flush must not delete the keys of other shards there, so it becomes a script."""

@@ -1,7 +1,8 @@
 """The feed's client of the nodes' logs: chooses the members, retries, and follows the cluster's shards.
 
 1. A request goes to one member after another, replicas first, until one answers it. After a round without an
-   answer, the next round begins with a delay. So a cluster that is down is waited for.
+   answer, the next round begins with a delay. So a cluster that is down is waited for. A run that lacks times
+   is taken only if no member has a better one.
 2. A position is gone, or a request refused, only after a round in which the leader or most members report
    that, and no member answers.
 3. The next run is requested as soon as one is returned, so at most one run for each shard waits in memory.
@@ -13,7 +14,18 @@ from functools import partial
 from typing import Any, Final, NamedTuple, Protocol
 
 from azimuth.cluster.az.topology import NodeSpec, Topology
-from azimuth.cluster.changes.log_protocol import Answer, Kind, Request, ShardMembers, Status, run_of, start_of
+from azimuth.cluster.changes.log_protocol import (
+    Answer,
+    Kind,
+    Request,
+    ShardMembers,
+    Status,
+    lacks_times,
+    run_body,
+    run_of,
+    start_of,
+)
+from azimuth.cluster.changes.log_times import merged_times
 from azimuth.cluster.changes.logs import LogRun, LogStart
 from azimuth.cluster.errors import AzimuthError, ConfigError
 from azimuth.cluster.shard.log_reader import LOG_START, DataReplaced, LogPositionGone, OtherLog
@@ -32,6 +44,7 @@ class Channel(NamedTuple):
 
     kind: Kind
     shard: ShardId | None = None  # None: any node can answer
+    stream: str = ""
 
 
 class Transport(Protocol):
@@ -52,6 +65,14 @@ class _Call:
     answers: dict[NodeId, Answer] = field(default_factory=dict)  # of the current round
     next_round_us: int | None = 0  # None during a round
     result: Answer | AzimuthError | None = None
+
+
+def _with_all_times(answers: Sequence[Answer]) -> Answer:
+    """Return the shortest of several members' runs from one position, with the times that any of them has."""
+    runs = [run_of(answer.body) for answer in answers]
+    run = min(runs, key=lambda it: it.end.index)
+    times = merged_times([it.times for it in runs], run.end.offset)
+    return answers[0]._replace(body=run_body(run._replace(times=times)))
 
 
 class LogClient:
@@ -92,6 +113,11 @@ class LogClient:
     def commands(self) -> bytes | None:
         """Return an engine's reply to COMMAND."""
         reply: bytes | None = self._poll(Channel(Kind.COMMANDS))
+        return reply
+
+    def ask_about_stream(self, kind: Kind, name: str) -> bool | None:
+        """Return the answer to HAS_STREAM or ADD_STREAM."""
+        reply: bool | None = self._poll(Channel(kind, stream=name))
         return reply
 
     def forget_calls(self) -> None:
@@ -173,7 +199,9 @@ class LogClient:
     def _ask_next(self, channel: Channel, call: _Call) -> None:
         candidates = self._candidates(channel)
         if (node := next((it for it in candidates if it.id not in call.answers), None)) is not None:
-            request = Request(channel.kind, self._cluster_id, node.id, call.after, call.origin_id)
+            request = Request(
+                channel.kind, self._cluster_id, node.id, call.after, call.origin_id, channel.stream
+            )
             self._transport.send(channel, node, request, partial(self._on_answer, channel, call, node.id))
             return
         call.result = self._verdict(channel, call, len(candidates))
@@ -188,13 +216,15 @@ class LogClient:
         if self._calls.get(channel) is not call:
             return
         self._preferred.pop(channel, None)
-        if not answer.is_current:
+        is_ok = answer.status is Status.OK
+        is_partial = is_ok and channel.kind is Kind.READ and lacks_times(answer.body)
+        if is_partial or not answer.is_current:
             self._avoided[node] = self._now_us()
         else:
             self._avoided.pop(node, None)
-            if answer.status is Status.OK and not (answer.is_leader and channel.kind is Kind.READ):
+            if is_ok and not (answer.is_leader and channel.kind is Kind.READ):
                 self._preferred[channel] = node
-        if answer.status is Status.OK and channel.kind is not Kind.FIRST:
+        if is_ok and not is_partial and channel.kind is not Kind.FIRST:
             call.result, self.unreachable = answer, ""
         else:
             call.answers[node] = answer
@@ -203,8 +233,10 @@ class LogClient:
     def _verdict(self, channel: Channel, call: _Call, members: int) -> Answer | AzimuthError | None:
         """Return the result of a round in which all members were asked, or None to try again."""
         answers = list(call.answers.values())
-        if starts := [it for it in answers if it.status is Status.OK]:
-            return min(starts, key=lambda answer: start_of(answer.body).point.index)
+        if found := [it for it in answers if it.status is Status.OK]:
+            if channel.kind is Kind.READ:
+                return _with_all_times(found)
+            return min(found, key=lambda answer: start_of(answer.body).point.index)
         refusals = [it for it in answers if it.status is Status.REFUSED]
         is_alone = all(it.status in (Status.REFUSED, Status.UNREACHABLE) for it in answers)
         if refusals and is_alone and (2 * len(refusals) > members or not self.has_shards):

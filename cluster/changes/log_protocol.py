@@ -28,6 +28,8 @@ class Kind(IntEnum):
     LAST = 2  # a `LogStart` after all acknowledged writes
     SHARDS = 3  # a list of `ShardMembers`
     COMMANDS = 4  # the engine's reply to COMMAND
+    HAS_STREAM = 5  # whether a feed has ever begun the request's stream
+    ADD_STREAM = 6  # True, once the cluster remembers that one has
 
 
 class Status(IntEnum):
@@ -46,18 +48,21 @@ class Request(NamedTuple):
     node: NodeId  # another node may have taken over its address
     after: StreamPoint = LOG_START
     origin_id: int = 0
+    stream: str = ""
 
     def encode(self) -> bytes:
-        return bytes(msgpack.packb([*self[:3], astuple(self.after), self.origin_id]))
+        return bytes(msgpack.packb([*self[:3], astuple(self.after), self.origin_id, self.stream]))
 
 
 def decode_request(data: bytes) -> Request:
     """Decode a request from an untrusted sender. Raises ValueError if it is malformed."""
     try:
-        kind, cluster_id, node, after, origin_id, *_ = msgpack.unpackb(data)
+        kind, cluster_id, node, after, origin_id, stream, *_ = msgpack.unpackb(data)
         if not all(type(number) is int and number >= 0 for number in (*after, origin_id)):
             raise ValueError("a position has a field that is not a natural number")
-        return Request(Kind(kind), str(cluster_id), NodeId(str(node)), StreamPoint(*after), origin_id)
+        return Request(
+            Kind(kind), str(cluster_id), NodeId(str(node)), StreamPoint(*after), origin_id, str(stream)
+        )
     except (ValueError, TypeError, msgpack.UnpackException) as error:
         raise ValueError(f"not a request of the change feed: {error}") from None
 
@@ -95,6 +100,11 @@ def run_of(body: list[Any]) -> LogRun:
     start, end, effects, records, times, *_ = body
     changes = [SlotChange(offset, decode_record(record)) for offset, record in records]
     return LogRun(StreamPoint(*start), StreamPoint(*end), effects, changes, [TimePoint(*it) for it in times])
+
+
+def lacks_times(body: list[Any]) -> bool:
+    """Return whether the run in `body` has effects whose time its sender does not know."""
+    return not all(time_ms for _, time_ms in body[4])
 
 
 def start_body(start: LogStart) -> list[Any]:

@@ -13,6 +13,7 @@ from functools import partial
 from typing import Any, Final
 
 from azimuth.cluster.archive.layout import SlotChange
+from azimuth.cluster.changes.begun_streams import has_begun, record_beginning
 from azimuth.cluster.changes.log_database import SelectedDatabase
 from azimuth.cluster.changes.log_protocol import (
     WAIT_US,
@@ -26,7 +27,7 @@ from azimuth.cluster.changes.log_protocol import (
     start_body,
 )
 from azimuth.cluster.changes.log_times import INTERVAL_MS, LogTimes
-from azimuth.cluster.changes.logs import LogRun, LogStart
+from azimuth.cluster.changes.logs import LogRun, LogStart, TimePoint
 from azimuth.cluster.errors import Busy, Err, NoPermission
 from azimuth.cluster.front.clients.client_state import Client
 from azimuth.cluster.front.commands.routes import encode_commands
@@ -37,6 +38,7 @@ from azimuth.cluster.node.history import HistoryLog
 from azimuth.cluster.node.part import Part
 from azimuth.cluster.node.psync.permissions import visibility_of
 from azimuth.cluster.node.psync.server import PsyncServer
+from azimuth.cluster.node.settings import ClusterSettings
 from azimuth.cluster.raft.messages import Entry, EntryKind
 from azimuth.cluster.shard.log_reader import LOG_START, DataReplaced, LogPositionGone, LogReader, OtherLog
 from azimuth.cluster.shard.routing.members import GONE_VERSION, members_of
@@ -73,13 +75,14 @@ class LogServer(Part):
         context: NodeContext,
         history: HistoryLog,
         psync: PsyncServer,
+        settings: ClusterSettings,
         times: LogTimes,
         database: SelectedDatabase,
         table: Callable[[], CommandTable | None],
         is_archiving: Callable[[], bool],
     ) -> None:
         self._context, self._history, self._psync = context, history, psync
-        self._times, self._database = times, database
+        self._settings, self._times, self._database = settings, times, database
         self._table, self._is_archiving = table, is_archiving
         self._now_us = context.host.now_us
         self._waiting: list[_Waiting] = []
@@ -207,6 +210,8 @@ class LogServer(Part):
             return self._shards()
         if kind is Kind.COMMANDS:
             return None if (table := self._table()) is None else encode_commands(table)
+        if kind in (Kind.HAS_STREAM, Kind.ADD_STREAM):
+            return self._about_stream(waiting)
         if origin_id is None:
             return None
         if kind is Kind.READ:
@@ -217,6 +222,17 @@ class LogServer(Part):
             return None
         start = self._first(origin_id) if kind is Kind.FIRST else self._last(waiting, origin_id)
         return None if start is None else start_body(start)
+
+    def _about_stream(self, waiting: _Waiting) -> bool | None:
+        settings, client, table = self._settings, waiting.client, self._table()
+        if table is None or not (settings.is_current and self._is_current()):
+            return None
+        if waiting.request.kind is Kind.HAS_STREAM:
+            return has_begun(settings, waiting.request.stream)
+        append = table.lookup([b"EXEC"])  # only commands without keys can be checked here
+        if (may_append := client is None or self._context.users.may(client.user, append)) is False:
+            raise NoPermission("this user may not append to streams")
+        return (may_append and record_beginning(settings, waiting.request.stream)) or None
 
     def _shards(self) -> list[ShardMembers]:
         context = self._context
@@ -274,6 +290,9 @@ class LogServer(Part):
                 elif entry.kind is EntryKind.SLOTS:
                     records.append(SlotChange(Offset(offset), decode_record(entry.payload)))
         times = self._times.between(origin_id, after.offset, reader.offset)
+        gap = None if self._is_archiving() else self._times.open_gap(origin_id, self._context.wall_ms())
+        if gap is not None and max(gap, after.offset) < reader.offset:  # this node is catching up
+            times.append(TimePoint(max(gap, after.offset), 0))
         return LogRun(after, reader.position, b"".join(effects), records, times)
 
     def _first(self, origin_id: int) -> LogStart | None:

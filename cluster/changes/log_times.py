@@ -1,19 +1,23 @@
 """The times of a log's offsets on a node that does not archive, and whose log therefore has no time marks.
 
 The table survives restarts in a cache file, a ring of checksummed records that is never synced. Every point
-is true by itself, so losing some or all of them only makes times less exact.
+is true by itself. Where points are missing, as for a period in which the node was down, the table says so,
+and a reader asks the other members.
 """
 
 import struct
 import zlib
 from array import array
 from bisect import bisect_left, bisect_right
+from collections.abc import Sequence
+from itertools import groupby
 from typing import Final, Protocol
 
 from azimuth.cluster.changes.logs import TimePoint
 from azimuth.cluster.types import Offset
 
 INTERVAL_MS: Final = 100
+GAP_MS: Final = 2_000  # the effects between two points that are further apart have no known time
 POINTS_MAX: Final = 1 << 16  # about two hours of constant writes, which is as long as a log is kept
 _RECORD: Final = struct.Struct("<24sQ")  # the fields, and their CRC-32
 _FIELDS: Final = struct.Struct("<QQQ")  # origin id, offset, time
@@ -27,6 +31,25 @@ class TimesFile(Protocol):
     def write(self, position: int, data: bytes) -> None:
         """Write `data` in the background, and ignore errors."""
         ...
+
+
+def merged_times(members: Sequence[Sequence[TimePoint]], end: Offset) -> list[TimePoint]:
+    """Return the points up to `end` of several members, which may have been down at different
+    times. Each stretch has the points of the first member that has no gap there."""
+    changes = sorted(
+        ((point, member) for member, points in enumerate(members) for point in points if point.offset <= end),
+        key=lambda it: it[0].offset,
+    )
+    merged, in_gap, chosen = list[TimePoint](), set[int](), 0
+    for offset, group in groupby(changes, key=lambda it: it[0].offset):
+        points = list(group)
+        for point, member in points:
+            (in_gap.discard if point.time_ms else in_gap.add)(member)
+        was_chosen, chosen = chosen, min(set(range(len(members))) - in_gap, default=-1)
+        merged += [point for point, member in points if point.time_ms and member in (was_chosen, chosen)]
+        if chosen < 0 and offset < end:
+            merged.append(TimePoint(offset, 0))
+    return merged
 
 
 class LogTimes:
@@ -82,15 +105,30 @@ class LogTimes:
         self._unchanged_ms = 0
 
     def between(self, origin_id: int, start: Offset, end: Offset) -> list[TimePoint]:
-        """Return the last point at `start`, and all points after it up to `end`."""
+        """Return the last point at `start`, and all points after it up to `end`. A point without a time marks
+        the beginning of each gap."""
         offsets, times = self._offsets, self._times
         if origin_id != self._origin_id:
             return []
-        low = max(bisect_left(offsets, start), bisect_right(offsets, start) - 1)
-        points = [TimePoint(Offset(offsets[at]), times[at]) for at in range(low, bisect_right(offsets, end))]
+        following, high = bisect_right(offsets, start), bisect_right(offsets, end)
+        points = []
+        for at in range(following - 1, high):
+            offset, time_ms = (offsets[at], times[at]) if at >= 0 else (-1, 0)
+            if offset >= start:
+                points.append(TimePoint(Offset(offset), time_ms))
+            has_effects = at + 1 < len(offsets) and max(offset, start) < min(offsets[at + 1], end)
+            if has_effects and (at < 0 or times[at + 1] - time_ms > GAP_MS):
+                points.append(TimePoint(Offset(max(offset, start)), 0))
         if self._unchanged_ms and start <= offsets[-1] <= end:
             points.append(TimePoint(Offset(offsets[-1]), self._unchanged_ms))
         return points
+
+    def open_gap(self, origin_id: int, now_ms: int) -> Offset | None:
+        """Return the last observed offset if that was long ago, so that later effects have no known time."""
+        if origin_id != self._origin_id or not self._offsets:
+            return Offset(0)
+        is_old = now_ms - max(self._times[-1], self._unchanged_ms) > GAP_MS
+        return Offset(self._offsets[-1]) if is_old else None
 
     def reached_ms(self, origin_id: int, offset: Offset) -> int:
         """Return the first known time at which the log had reached `offset`, or 0 if there is none."""

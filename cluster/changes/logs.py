@@ -14,7 +14,7 @@ class TimePoint(NamedTuple):
     """An offset with a Unix time: the effects before it were executed by then, and the others later."""
 
     offset: Offset
-    time_ms: int
+    time_ms: int  # 0 says that the times of the following effects are not known, up to the next point
 
 
 class LogRun(NamedTuple):

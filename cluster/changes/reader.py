@@ -5,6 +5,7 @@ archive's end. A new shard is opened at the beginning of its log, and a removed 
 """
 
 from collections import deque
+from collections.abc import Callable, Sequence
 from enum import Enum
 from typing import Final
 
@@ -13,7 +14,7 @@ from azimuth.cluster.changes.archived_logs import ArchivedLogs
 from azimuth.cluster.changes.cuts import Cuts, Steps, first_token, shard_token, with_marks
 from azimuth.cluster.changes.events import Change
 from azimuth.cluster.changes.key_filter import KeyFilter
-from azimuth.cluster.changes.logs import Cut, LiveLogs, LogRun
+from azimuth.cluster.changes.logs import Cut, LiveLogs, LogRun, TimePoint
 from azimuth.cluster.changes.merger import Merger
 from azimuth.cluster.changes.tokens import Token
 from azimuth.cluster.errors import AzimuthError, ConfigError
@@ -42,8 +43,8 @@ class FeedGone(AzimuthError):
 class Reader:
     """One reader of a cluster's changes, from `start` on, which is `NOW`, a Unix time in ms or a token.
 
-    `poll` raises FeedGone, and the errors of the archive. After one of the latter it may be called again,
-    once the start and the end have been found.
+    `poll` raises FeedGone, UnknownTimes, and the errors of the archive. After one of the latter it may be
+    called again, once the start and the end have been found.
     """
 
     def __init__(
@@ -56,6 +57,7 @@ class Reader:
         start: Now | int | Token,
     ) -> None:
         self.is_idle = False  # the last poll made no progress, so the caller should wait for a node
+        self.on_times: Callable[[ShardId, Sequence[TimePoint]], None] | None = None  # gets those of each run
         self._cluster_id, self._live, self._archive = cluster_id, live, archive
         self._table, self._filter = table, key_filter
         self._marks = MarkFormat(cluster_id)
@@ -121,7 +123,7 @@ class Reader:
     def _fail(self, reason: str, *, may_be_archived: bool = False) -> Steps[None]:
         raise FeedGone(reason, (yield from self._cuts.earliest_ms()), may_be_archived=may_be_archived)
 
-    def _find_cuts(self, time: Now | int) -> Steps[dict[ShardId, Cut]]:
+    def _find_cuts(self, time: Now | int, *, is_end: bool) -> Steps[dict[ShardId, Cut]]:
         """Return the places at `time` of all shards that had not been removed by then."""
         shards, cuts = set(self._live.shards()), dict[ShardId, Cut]()
         if time is not NOW and self._archive is not None:
@@ -129,7 +131,7 @@ class Reader:
             shards.update(self._archive.shards())
         for shard in sorted(shards):
             try:
-                cut = yield from self._find_cut(shard, time)
+                cut = yield from self._find_cut(shard, time, is_end=is_end)
             except LogPositionGone as error:
                 if shard in self._live.shards():  # a removed one matters only if it owned slots then
                     yield from self._fail(f"shard {shard}: {error}")
@@ -137,11 +139,13 @@ class Reader:
                 cuts.update({} if cut is None else {shard: cut})
         return cuts
 
-    def _find_cut(self, shard: ShardId, time: Now | int) -> Steps[Cut | None]:
-        return self._cuts.now(shard) if time is NOW else self._cuts.at(shard, time)
+    def _find_cut(self, shard: ShardId, time: Now | int, *, is_end: bool = True) -> Steps[Cut | None]:
+        return self._cuts.now(shard) if time is NOW else self._cuts.at(shard, time, is_end=is_end)
 
     def _find_start(self, time: Now | int) -> Steps[None]:
-        while (token := first_token(self._cluster_id, (yield from self._find_cuts(time)))) is None:
+        while (
+            token := first_token(self._cluster_id, (yield from self._find_cuts(time, is_end=False)))
+        ) is None:
             if time is not NOW:
                 yield from self._fail("the logs do not tell which shard owned each slot at that time")
             yield False
@@ -150,7 +154,7 @@ class Reader:
             self._in_archive.update(token.shards)
 
     def _find_ends(self, until: Now | int) -> Steps[None]:
-        cuts = yield from self._find_cuts(until)
+        cuts = yield from self._find_cuts(until, is_end=True)
         assert self._merger is not None
         for shard in sorted(self._merger.decoders.keys() - cuts.keys()):  # it was added a moment ago
             if until is NOW and (cut := (yield from self._cuts.now(shard))):
@@ -216,6 +220,8 @@ class Reader:
             if (run := self._next_run(merger, shard)) is None:
                 return []
             decoder.add(run)
+            if self.on_times is not None:
+                self.on_times(shard, run.times)
         self.is_idle = False
         return merger.advance(shard, end)
 

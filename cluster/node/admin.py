@@ -21,7 +21,7 @@ from azimuth.cluster.node.health.monitor import HealthMonitor
 from azimuth.cluster.node.host import Sleep
 from azimuth.cluster.node.layout_store import LayoutStore
 from azimuth.cluster.node.node import Node
-from azimuth.cluster.node.setting_names import SHARD_VERSION_PREFIX, UNFINISHED_PREFIX
+from azimuth.cluster.node.setting_names import SHARD_VERSION_PREFIX, STREAM_PREFIX, UNFINISHED_PREFIX
 from azimuth.cluster.node.settings import SettingsConflict
 from azimuth.cluster.node.shard_changes import check_introduction, take_step
 from azimuth.cluster.runtime.pb import admin_pb2
@@ -324,7 +324,7 @@ def settings_reply(
     public = {
         name: change._replace(value=without_secret(name, change.value))
         for name, change in node.cluster_settings.record.changes.items()
-        if not name.startswith(SHARD_VERSION_PREFIX)
+        if not name.startswith((SHARD_VERSION_PREFIX, STREAM_PREFIX))
     }
     return admin_pb2.SettingsReply(
         accepted=True,

@@ -13,6 +13,7 @@ PARAMETER_PREFIX: Final = "parameters."  # of the settings that are engine param
 PREFERRED_REGION: Final = "preferred_region"  # "" means that no region is preferred
 SHARD_VERSION_PREFIX: Final = "features."  # see shard_version.py; operators do not see these settings
 STORE_PREFIX: Final = "stores."  # followed by a location; the value is the identity of the store there
+STREAM_PREFIX: Final = "streams."  # see changes/begun_streams.py; operators do not see these settings
 UNFINISHED_PREFIX: Final = "unfinished."  # see operations/unfinished.py
 SUPERSEDED: Final = PARAMETER_PREFIX + "min-replicas-to-write"  # see write_stop.py
 MAINTENANCE: Final = UNFINISHED_PREFIX + "maintenance"  # see maintenance_claims.py

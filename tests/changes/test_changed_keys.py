@@ -5,6 +5,7 @@ import pytest
 from azimuth.cluster.changes.changed_keys import ChangedKeys, Key
 from azimuth.cluster.changes.events import Change
 from azimuth.cluster.changes.key_filter import KeyFilter
+from azimuth.cluster.changes.logs import TimePoint
 from azimuth.cluster.shard.routing.slots import key_slot
 
 ALL_SLOTS = set(range(16384))
@@ -55,6 +56,7 @@ def test_later_flush_is_a_write_to_every_key_that_it_covers() -> None:
     ("later", "expiry_ms", "is_written"),
     [
         (["UNLINK k"], {None: 10_500}, False),
+        (["UNLINK k"], {None: 10_700}, True),
         (["UNLINK k"], {None: 20_000}, True),
         (["UNLINK k"], {}, True),
         (["HDEL k a", "UNLINK k"], {b"a": 9_000, None: 9_000}, False),
@@ -65,6 +67,7 @@ def test_later_flush_is_a_write_to_every_key_that_it_covers() -> None:
 )
 def test_later_deletion_is_a_write_unless_it_was_due(later, expiry_ms, is_written) -> None:
     keys, key = after(change("SET k v")), Key(0, b"k")
+    keys.add_times("0001", [TimePoint(1, 10_000), TimePoint(50, 10_600), TimePoint(90, 11_000)])
     for line in later:
         keys.add_later(change(line))
     assert keys.is_written_later(key)

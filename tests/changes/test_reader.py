@@ -6,6 +6,7 @@ import pytest
 
 from azimuth.cluster.changes import merger
 from azimuth.cluster.changes.commands.json_lines import json_line
+from azimuth.cluster.changes.cuts import UnknownTimes
 from azimuth.cluster.changes.key_filter import KeyFilter
 from azimuth.cluster.changes.reader import NOW, FeedGone, Reader
 from azimuth.cluster.changes.tokens import decode_token
@@ -166,6 +167,23 @@ def test_range_of_time_ends_at_the_last_point_before_its_end(logs):
     reader.stop_at(NOW)
     assert not reader.is_finished
     assert texts(drain(reader)) == ["SET {b} 4"] and reader.is_finished
+
+
+def test_range_may_begin_but_not_end_where_no_member_knows_the_times(logs):
+    logs.tick(2000)
+    logs[1].runs[-1].times.append(logs[1].runs[-1].times[0]._replace(time_ms=0))
+    logs[1].write("SET {b} 1")
+    logs.tick(9000)
+    logs[1].write("SET {b} 2")
+    reader = logs.reader(5000)
+    assert [change.time_ms for change in drain(reader)] == [0, 9000]
+    reader = logs.reader(2000)
+    reader.stop_at(5000)
+    with pytest.raises(UnknownTimes) as error:
+        drain(reader)
+    reader = logs.reader(2000)
+    reader.stop_at(error.value.following_ms)
+    assert texts(drain(reader)) == ["SET {b} 1"] and reader.is_finished
 
 
 def test_start_while_a_slot_is_between_two_owners(logs):

@@ -137,6 +137,27 @@ def test_history_and_summary_without_an_archive(cluster):
     assert {row["command"] for row in rows} == {"SET"} and sum(row["count"] for row in rows) == 2
 
 
+@pytest.mark.feature("use/changes")
+def test_times_that_a_member_has_missed_come_from_the_others(make_cluster):
+    cluster = make_cluster(shards=1)
+    start, primary = time_after_writes(), cluster.primary()
+    absent = min({node.id for node in cluster.launcher.topology.nodes} - {primary})  # it is asked first
+    cluster.kill_az(cluster.az_of(absent))
+    with cluster.client() as client:
+        cluster.try_until_acked(client, "SET", "k", "early")
+        end = time_after_writes()
+        cluster.try_until_acked(client, "SET", "k", "late")
+    time_after_writes()
+    cluster.start_az(cluster.az_of(absent))
+    cluster.wait_caught_up()
+    (change,) = (
+        line
+        for line in lines_of(azimuth(cluster, "changes", "--from", start, "--until", end))
+        if "id" in line
+    )
+    assert change["args"] == ["k", "early"] and change["time"] < end
+
+
 @pytest.mark.parametrize("archive_days", [0, 1])
 def test_compacted_log_is_read_from_the_archive_or_is_an_error(short_path, archive_days):
     key = f"file:{short_path / 'master.key'}" if archive_days else None

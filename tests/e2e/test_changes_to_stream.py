@@ -188,6 +188,16 @@ def test_until_continues_a_stream_and_a_flush_or_another_filter_is_an_error(clus
         assert len(changes_in(client)) == 1
 
 
+@pytest.mark.feature("use/changes")
+def test_flush_while_no_reader_runs_is_an_error_at_the_next_start(cluster):
+    words = ("changes", "--until", "now", "--to-stream")
+    azimuth(cluster, *words, "flushed")
+    with cluster.client() as client:
+        client.flushall()
+    assert "begin again with --from" in refusal(cluster, *words, "flushed")
+    azimuth(cluster, *words, "another")
+
+
 @pytest.fixture
 def postgres(programs):
     """Yield the address of a new PostgreSQL server, which listens only on a Unix socket."""

@@ -327,5 +327,25 @@ def test_change_that_has_the_time_of_until_is_reported(make_cluster: MakeCluster
     assert "1 to delete" in later.stdout and "within a second" not in later.stderr
 
 
+@pytest.mark.feature("operate/undo")
+def test_deletion_shortly_before_an_expiry_is_a_later_write(make_cluster: MakeCluster) -> None:
+    cluster = make_cluster(shards=1, archive_days=1)
+    with cluster.client() as client:
+        client.mset({"{k}deleted": "old", "{k}expired": "old"})
+        pass_a_second()
+        start = pass_a_second()
+        expiry_ms = (int(time.time()) + 6) * 1000 + 900
+        for key in ("{k}deleted", "{k}expired"):
+            client.pexpireat(key, expiry_ms)
+        pass_a_second()
+        end = pass_a_second()
+        wait_until(lambda: time.time() * 1000 > expiry_ms - 1_700, "the keys are about to expire")
+        assert client.unlink("{k}deleted") == 1
+        wait_until(lambda: not client.exists("{k}expired"), "the other key has expired")
+        pass_a_second()
+        assert "1 key" in refusal(cluster, "undo", "--from", start, "--until", end, "--keys", "*")
+        assert client.mget("{k}deleted", "{k}expired") == [None, "old"]
+
+
 def test_cluster_without_an_archive_is_refused(cluster: RunningCluster) -> None:
     assert "--archive-days" in refusal(cluster, "undo", "--from", "2026-01-01T00:00Z", "--keys", "*")

@@ -12,12 +12,15 @@ from azimuth.cluster.backups.commands.known_stores import open_for_reading
 from azimuth.cluster.backups.commands.restore.shard_link import Login
 from azimuth.cluster.changes.archived_logs import ArchivedLogs
 from azimuth.cluster.changes.commands.node_logs import Administrator, NodeLogs
+from azimuth.cluster.changes.cuts import UnknownTimes
 from azimuth.cluster.changes.events import Change
 from azimuth.cluster.changes.key_filter import KeyFilter
+from azimuth.cluster.changes.log_protocol import Kind
 from azimuth.cluster.changes.reader import NOW, FeedGone, Now, Reader
 from azimuth.cluster.changes.tokens import Token
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.settings import effective_config
+from azimuth.cluster.errors import AzimuthError
 
 BATCH_INTERVAL_S: Final = 1.0
 ARCHIVE_WAIT_S: Final = 30.0  # for entries that the nodes have compacted while they were being archived
@@ -57,6 +60,13 @@ class Feed:
         """Why no node answers, or "" if one does. The feed waits for the nodes without a limit."""
         return self._logs.unreachable
 
+    def has_begun_stream(self, name: str) -> bool:
+        """Return whether `record_stream` was ever called for `name` in this cluster."""
+        return self._logs.ask_about_stream(Kind.HAS_STREAM, name)
+
+    def record_stream(self, name: str) -> None:
+        self._logs.ask_about_stream(Kind.ADD_STREAM, name)
+
     def restart(self, start: Now | int | Token) -> None:
         """Replace `reader` with one that begins at `start`."""
         self._logs.forget_calls()
@@ -82,6 +92,9 @@ class Feed:
     def _poll(self) -> list[Change]:
         try:
             return self.reader.poll()
+        except UnknownTimes as error:
+            later = "now" if error.following_ms is None else time_text(error.following_ms)
+            raise AzimuthError(f"{error}: start all its members, or give `--until {later}`") from None
         except FeedGone as gone:
             earliest_ms, now_s = gone.earliest_ms, time.monotonic()
             if gone.may_be_archived:

@@ -20,7 +20,7 @@ from azimuth import __version__
 from azimuth.cluster.az.topology import NodeSpec
 from azimuth.cluster.backups.commands.restore.shard_link import Login
 from azimuth.cluster.changes.log_client import RETRY_US, Channel, LogClient
-from azimuth.cluster.changes.log_protocol import COMMAND, Answer, Request, Status, decode_answer
+from azimuth.cluster.changes.log_protocol import COMMAND, Answer, Kind, Request, Status, decode_answer
 from azimuth.cluster.changes.logs import LogRun, LogStart
 from azimuth.cluster.control.admin_client import AdminClient
 from azimuth.cluster.control.local.launcher import Launcher
@@ -175,6 +175,12 @@ class NodeLogs:
         parser = hiredis.Reader()
         parser.feed(reply)
         return CommandTable.from_engine(parser.gets(), together=self._is_plain)
+
+    def ask_about_stream(self, kind: Kind, name: str) -> bool:
+        """Send HAS_STREAM or ADD_STREAM, and wait for the answer."""
+        while (reply := self._updated().ask_about_stream(kind, name)) is None:
+            self.wait(SILENT_S)
+        return reply
 
     def shards(self) -> Sequence[ShardId]:
         return self._updated().shards()

@@ -2,7 +2,7 @@
 
 import socket
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any, Final
 
@@ -26,8 +26,9 @@ _pack: Any = hiredis.pack_command  # its type stub accepts only one-element tupl
 class SlotConnection:
     """A runner of dialogues about one slot. It never sends a command twice, and must be closed."""
 
-    def __init__(self, launcher: Launcher, login: Login | None) -> None:
-        self._launcher, self._login = launcher, login
+    def __init__(self, launcher: Launcher, login: Login | None, meanwhile: Callable[[], None]) -> None:
+        """Create a runner that calls `meanwhile` between sending a transaction and reading its reply."""
+        self._launcher, self._login, self._meanwhile = launcher, login, meanwhile
         self._socket: socket.socket | None = None
         self._parser = hiredis.Reader()
         self._turn = 0  # counts the nodes that were tried without a redirect
@@ -88,6 +89,8 @@ class SlotConnection:
     def _call(self, commands: Sequence[Words]) -> list[Any]:
         assert self._socket is not None
         self._socket.sendall(b"".join(map(_pack, map(tuple, commands))))
+        if commands[-1][0] == b"EXEC":
+            self._meanwhile()
         replies: list[Any] = []
         while len(replies) < len(commands):
             if not (data := self._socket.recv(RECEIVE_BYTES)):

@@ -62,6 +62,12 @@ def _as_options(key_filter: KeyFilter) -> str:
     return "" if key_filter.matches_all else shlex.join(words)
 
 
+class _Batch(NamedTuple):
+    changes: list[Change] | None  # None after the last batch
+    values: list[bytes]
+    progress: Progress | None  # None if the reader has not found its start
+
+
 class StreamFeed:
     """One process's feed into a stream. Other threads may read its public attributes."""
 
@@ -76,9 +82,11 @@ class StreamFeed:
             append_entries_max=min(settings.append_entries_max, max(1, options.length_max // 2)),
             append_bytes_max=bytes_max,
         )
-        self.writer = StreamWriter(settings, partial(entry_value, bytes_max), self._restart, self.trimmer)
+        self._encode = partial(entry_value, bytes_max)
+        self.writer = StreamWriter(settings, self._encode, self._restart, self.trimmer)
         self._launcher, self._login, self._options = launcher, login, options
         self._batches: Iterator[list[Change]] | None = None  # None after the reader's last batch
+        self._next: _Batch | Exception | None = None  # read while the cluster commits the batch before it
         self._is_created_here = False
         self._failing_since_ms = 0
 
@@ -88,12 +96,16 @@ class StreamFeed:
         until_ms = now_ms() if options.until is NOW else options.until
         with (
             Feed(self._launcher, self._login, options.key_filter, options.start or NOW) as self._feed,
-            closing(SlotConnection(self._launcher, self._login)) as connection,
+            closing(SlotConnection(self._launcher, self._login, self._read_ahead)) as connection,
         ):
+            writer.has_begun = self._feed.has_begun_stream(options.name)
             while True:
                 at_ms = now_ms()
                 if writer.is_due(at_ms):
                     self._exchange(connection, at_ms)
+                    if writer.position is not None and not writer.has_begun:
+                        self._feed.record_stream(options.name)
+                        writer.has_begun = True
                     if (state := self._describe_state()) not in ("", reported):
                         report(reported := state)
                 elif writer.wants_changes and self._read():
@@ -111,26 +123,41 @@ class StreamFeed:
     def _restart(self, token: str | None) -> None:
         self._is_created_here |= token is None
         self._feed.restart(decode_token(token) if token else self._options.start or NOW)
-        self._batches = self._feed.batches(self._options.until)
+        self._batches, self._next = self._feed.batches(self._options.until), None
 
     def _read(self) -> bool:
         """Give the reader's next batch to the writer. Returns False if that was done for the last one."""
         if self._batches is None:
             return False
-        try:
-            changes = next(self._batches, None)
-        except FeedGone as gone:
-            if self.writer.position is not None:
-                gone.add_note(self.writer.way_to_begin_again)
-            raise
-        reader = self._feed.reader
-        if (token := reader.token()) is not None:
-            progress = Progress(token.encode(), reader.time_ms, sum(reader.offsets().values()))
-            self.writer.add(changes or (), progress)
+        batch, self._next = self._next or self._next_batch(self._batches), None
+        if isinstance(batch, Exception):
+            raise batch
+        changes, values, progress = batch
+        if progress is not None:
+            self.writer.add(changes or (), progress, values)
         if changes is None:
             self._batches = None
             self.writer.store_token()
         return True
+
+    def _read_ahead(self) -> None:
+        if self._batches is not None and self._next is None and self.writer.is_appending_rest:
+            try:
+                self._next = self._next_batch(self._batches)
+            except Exception as error:  # the connection must not take it for one of its own
+                self._next = error
+
+    def _next_batch(self, batches: Iterator[list[Change]]) -> _Batch:
+        try:
+            changes = next(batches, None)
+        except FeedGone as gone:
+            if self.writer.position is not None:
+                gone.add_note(self.writer.way_to_begin_again)
+            raise
+        reader, progress = self._feed.reader, None
+        if (token := reader.token()) is not None:
+            progress = Progress(token.encode(), reader.time_ms, sum(reader.offsets().values()))
+        return _Batch(changes, list(map(self._encode, changes or ())), progress)
 
     def _exchange(self, connection: SlotConnection, at_ms: int) -> None:
         try:

@@ -5,6 +5,7 @@ archive has the old values, one shard at a time (old_values.py), and undo_writer
 no state in the cluster or on disk, so it can be repeated at any point.
 """
 
+from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from functools import partial
@@ -28,12 +29,14 @@ from azimuth.cluster.changes.commands.old_values import OldValues
 from azimuth.cluster.changes.commands.undo_writer import Outcome, UndoWriter
 from azimuth.cluster.changes.events import Change
 from azimuth.cluster.changes.key_filter import KeyFilter
+from azimuth.cluster.changes.log_times import INTERVAL_MS
 from azimuth.cluster.changes.reader import NOW, Now
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.settings import effective_config
 from azimuth.cluster.control.slowness import now_ms
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.shard.routing.slots import key_slot
+from azimuth.cluster.types import ShardId
 
 
 class Undo:
@@ -60,9 +63,12 @@ class Undo:
         check_up(launcher)
         self._from_ms, self._is_dry_run = from_ms, is_dry_run
         self._keys = ChangedKeys(KeyFilter(patterns).matches)
+        self._early = Counter[ShardId]()  # the changes between the time marks around `from_ms`
+        self._first_changes: dict[ShardId, Change] = {}
         with_temporary = KeyFilter([*patterns, *(b"%b%b*" % (it, TEMPORARY_SUFFIX) for it in patterns)])
         with ExitStack() as stack:
             self._feed = stack.enter_context(Feed(launcher, login, with_temporary, from_ms))
+            self._feed.reader.on_times = self._keys.add_times
             catch_up = partial(self._read, NOW, self._keys.add_later)
             self._writer = UndoWriter(
                 launcher, login, self._keys, catch_up, is_dry_run=is_dry_run, replaces=replaces
@@ -88,6 +94,12 @@ class Undo:
         """Whether a key counts as written later only because of deletions, which may have been expiries."""
         return bool(self._keys.deletions)
 
+    @property
+    def early_changes(self) -> int:
+        """The number of the changes to be undone that may have been made just before the first time."""
+        latest = {shard: self._keys.latest_ms(it) or 0 for shard, it in self._first_changes.items()}
+        return sum(count for it, count in self._early.items() if latest[it] - INTERVAL_MS < self._from_ms)
+
     def read_changes(self, until_ms: int, report: Report) -> int:
         """Read the changes up to `until_ms`, which are to be undone, and those since.
 
@@ -96,13 +108,19 @@ class Undo:
         """
         uncertain = 0
 
+        def add(change: Change) -> None:
+            self._keys.add(change)
+            if change.time_ms < self._from_ms:
+                self._early[change.shard] += 1
+                self._first_changes.setdefault(change.shard, change)
+
         def add_later(change: Change) -> None:
             nonlocal uncertain
             self._keys.add_later(change)
             if change.time_ms <= until_ms:
                 uncertain += not any(map(self._keys.is_written_later, written_keys(change)))
 
-        self._read(until_ms, self._keys.add, report, until_ms)
+        self._read(until_ms, add, report, until_ms)
         certain_ms = until_ms + TIME_ERROR_MS
         self._read(NOW if self.has_changes or certain_ms > now_ms() else certain_ms, add_later, report)
         return uncertain

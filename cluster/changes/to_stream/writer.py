@@ -63,9 +63,7 @@ class Progress(NamedTuple):
     log_bytes: int  # the sum of the shards' offsets
 
 
-class _Entry(NamedTuple):
-    change: Change
-    value: bytes
+type _Entry = tuple[Change, bytes]  # with its encoding; a named tuple takes much longer to make
 
 
 class _Append(NamedTuple):
@@ -98,6 +96,7 @@ class StreamWriter:
         user's start if it gets None. Without a `trimmer` the stream grows without limit."""
         self.settings = settings
         self.position: Position | None = None  # as last seen in the cluster
+        self.has_begun = False  # the caller knows that a position has been stored, now or in the past
         self.is_reading = False  # False at the start, and while another writer appends
         self.time_ms = 0  # every change before this time is in the stream
         self.appended = 0  # entries, by this writer
@@ -124,24 +123,31 @@ class StreamWriter:
     def _has_entries(self) -> bool:
         return bool(self._queue) and not self._lacks_rest_of_unit
 
-    def add(self, changes: Sequence[Change], progress: Progress) -> None:
-        """Queue a batch, without the changes that an earlier writer has appended."""
+    def add(self, changes: Sequence[Change], progress: Progress, values: Sequence[bytes] = ()) -> None:
+        """Queue a batch, without the changes that an earlier writer has appended. `values` are the encoded
+        changes, if the caller has them."""
         assert self.wants_changes
         assert self.position is not None or not changes, "a reader has a token before its first change"
         if not self._queue and self._progress is not None:
             self._before_queue = self._progress, self._read.copy()
+        entries = list(zip(changes, values or map(self._encode, changes), strict=True))
         if self.position is not None and self.position.ahead:
-            changes = [change for change in changes if self._count_and_is_new(change, self.position)]
+            entries = [entry for entry in entries if self._count_and_is_new(entry[0], self.position)]
         else:
-            self._read.update(change.shard for change in changes)
-        self._queue += map(_Entry, changes, map(self._encode, changes), strict=True)
+            self._read.update([change.shard for change in changes])
+        self._queue += entries
         if self._progress is None:
             self._store_at_bytes = progress.log_bytes + TOKEN_AGE_BYTES_MAX
         self._progress = progress
-        if self._lacks_rest_of_unit and changes:
+        if self._lacks_rest_of_unit and entries:
             self._move_rest_of_unit_to_front()
         if not self._queue:
             self.time_ms = max(self.time_ms, progress.time_ms)
+
+    @property
+    def is_appending_rest(self) -> bool:
+        """Whether the current transaction has all queued changes, so that the writer will want more."""
+        return self._append is not None and self._append.ends_batch and self._append.entries > 0
 
     def store_token(self) -> None:
         """Have the token of the last batch stored, even if there is nothing to append."""
@@ -158,12 +164,12 @@ class StreamWriter:
         """Keep other shards' changes out of an atomic unit that an earlier writer has left unfinished."""
         assert self.position is not None
         queue, shard = self._queue, self.position.open_shard
-        start = next((at for at, entry in enumerate(queue) if entry.change.shard == shard), None)
+        start = next((at for at, (it, _) in enumerate(queue) if it.shard == shard), None)
         if start is not None:
-            end = next(at for at in range(start, len(queue)) if queue[at].change.is_last) + 1
+            end = next(at for at in range(start, len(queue)) if queue[at][0].is_last) + 1
             queue[:end] = queue[start:end] + queue[:start]
             self._lacks_rest_of_unit = False
-        elif sum(len(entry.value) for entry in queue) > HELD_BYTES_MAX:
+        elif sum(len(value) for _, value in queue) > HELD_BYTES_MAX:
             self._stop_reading()
 
     def _stop_reading(self) -> None:
@@ -236,7 +242,9 @@ class StreamWriter:
                 return None
         if stored is not None:
             self._check(stored, last_id)
-        elif self.position is not None or ((value or any(last_id)) and not self.settings.has_start):
+        elif self.position is not None or (
+            (value or any(last_id) or self.has_begun) and not self.settings.has_start
+        ):
             yield from ask((b"SET", position_key, LOST, b"NX"))
             raise StreamBroken(
                 f"the position of {self._key} was deleted, flushed or evicted, so changes may be missing: "
@@ -305,12 +313,12 @@ class StreamWriter:
             for change, _ in entries:
                 ahead[change.shard] = (ahead.get(change.shard, (0, ""))[0] + 1, change.place)
         if entries:
-            last = entries[-1].change
+            last = entries[-1][0]
             position = position._replace(
                 last_id=EntryId(position.last_id.series, position.last_id.number + len(entries)),
                 open_shard=None if last.is_last else last.shard,
             )
-        size = sum(len(entry.value) for entry in entries)
+        size = sum([len(value) for _, value in entries])
         return _Append(len(entries), size, position._replace(ahead=ahead), ends_batch)
 
     def _commands(self, append: _Append) -> list[Words]:
@@ -319,8 +327,8 @@ class StreamWriter:
         # Only the first entry creates the stream, so that a deletion cannot go unnoticed.
         start = (b"XADD", self._key.encode(), *([b"NOMKSTREAM"] if first > 1 else []))
         commands: list[Words] = [
-            (*start, b"%d-%d" % (series, number), FIELD, entry.value)
-            for number, entry in enumerate(self._queue[: append.entries], first)
+            (*start, b"%d-%d" % (series, number), FIELD, value)
+            for number, (_, value) in enumerate(self._queue[: append.entries], first)
         ]
         return [*commands, (b"SET", self._position_key.encode(), append.position.encode())]
 
