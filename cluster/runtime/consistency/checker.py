@@ -17,7 +17,7 @@ from azimuth.cluster.engine.protocol import DATABASES
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.node import Node
 from azimuth.cluster.runtime.consistency import libraries
-from azimuth.cluster.runtime.consistency.compare import LIBRARY, Comparison, Mismatch, Place
+from azimuth.cluster.runtime.consistency.compare import KEYSPACE, LIBRARY, Comparison, Mismatch, Place
 from azimuth.cluster.runtime.consistency.engine_reads import ReadFailed, connect
 from azimuth.cluster.runtime.consistency.index_definitions import DefinitionComparison
 from azimuth.cluster.runtime.consistency.members import CheckInterrupted, ShardMembers
@@ -188,18 +188,18 @@ class ConsistencyChecker:
                 result.stopped_early = True
                 raise _EndPass
 
-        def on_key(database: int, key: bytes, mismatch: Mismatch | None) -> None:
+        def on_compared(count: int, mismatch: Mismatch | None) -> None:
             if not members.replicas:
                 raise _EndPass
-            result.keys += 1
-            self._keys_compared += 1
+            result.keys += count
+            self._keys_compared += count
             if mismatch is not None:
                 on_mismatch(mismatch)
 
-        comparison = Comparison(members, on_key, on_demand=on_demand)
+        comparison = Comparison(members, on_compared, on_demand=on_demand)
         commands = () if self._node.clients.table is None else self._node.clients.table.specs
         definitions = DefinitionComparison(members, has_dictionaries="ft.dictdump" in commands)
-        (keyspace,) = await members.read_primary(0, [(b"INFO", b"keyspace")])
+        (keyspace,) = await members.read_primary(0, [KEYSPACE])
         result.keys_total = sum(map(int, re.findall(rb":keys=(\d+)", keyspace)))
         with suppress(_EndPass):
             await self._recheck_known(comparison, definitions, members, result, on_demand)

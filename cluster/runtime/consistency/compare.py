@@ -2,21 +2,23 @@
 
 No I/O happens here: `Members` runs the commands, and value_types/ has the rules for each type.
 
-Small keys are first compared in batches by the engine's
-digest. A digest also depends on a value's encoding and on the member's clock, so a different digest proves
-nothing. Such keys, large keys and streams (whose digest omits consumer groups) are compared by content, one
-window at a time. Only a window that differs twice in a row is a mismatch.
+Small keys are first compared in batches by the engine's digest. A digest also depends on a value's encoding
+and on the member's clock, so a different digest proves nothing. Such keys, large keys and streams (whose
+digest omits consumer groups) are compared by content, one window at a time. Only a window that differs twice
+in a row is a mismatch.
 
-The engine's digest does not see JSON documents, filters and sketches, so a batch also reads those.
+The engine's digest does not see JSON documents, filters and sketches, so a batch also reads those. A check on
+demand also reads expiry times, and reads strings instead of digesting them, which is eight times as fast. The
+background check does neither, because these reads count in the engine's `keyspace_hits`.
 
 Each window is read at one offset on all members, but clients write between two windows. So a value that
 changes during the check is never reported by mistake, though a part of it may be skipped in this pass.
 """
 
+import re
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
-from itertools import zip_longest
 from typing import Final, NamedTuple, Protocol
 
 from azimuth.cluster.errors import clipped
@@ -33,13 +35,15 @@ from azimuth.cluster.value_types.comparison import (
     next_step,
     without_compression,
 )
-from azimuth.cluster.value_types.table import HASH, STREAM, compare_value, value_type
+from azimuth.cluster.value_types.table import HASH, STREAM, STRING, compare_value, value_type
 
 VERBATIM_BYTES_MAX: Final = 64  # longer strings in `Readings` are replaced by their hash
 BATCH_KEYS: Final = 200
-ON_DEMAND_BATCH_KEYS: Final = 1_000
+ON_DEMAND_BATCH_KEYS: Final = 4_000
 BATCH_BYTES: Final = 256 << 10  # of the engine's memory, for one batch of digests or one window
 SHOWN_KEY_CHARS: Final = 200
+KEYSPACE: Final = (b"INFO", b"keyspace")
+_NO_FIELD_EXPIRES: Final = re.compile(rb",(?:keys_with_volatile_items|subexpiry)=0\b")  # Valkey, Redis
 # The values of `Mismatch.what` that are about a definition instead of a key.
 INDEX, ALIAS, DICTIONARY, LIBRARY = "index", "alias", "dictionary", "function library"
 
@@ -109,6 +113,11 @@ class Members(Protocol):
         """Whether the engine may hold values of the JSON or Bloom modules."""
         ...
 
+    @property
+    def allows_mget_and_info(self) -> bool:
+        """Whether the replicas run these commands for the primary. Those of release 0.7.0 do not."""
+        ...
+
     async def read_primary(self, database: int, commands: Sequence[Command]) -> Replies:
         """Run `commands` on the primary only and return the full replies."""
         ...
@@ -129,46 +138,54 @@ class Members(Protocol):
 
 
 class Comparison:
-    """One comparison of all keys of a shard between its primary and its replicas. `on_key(database, key,
-    mismatch)` is called for each key; `mismatch` is None if the key is equal everywhere."""
+    """One comparison of all keys of a shard between its primary and its replicas."""
 
     def __init__(
         self,
         members: Members,
-        on_key: Callable[[int, bytes, Mismatch | None], None],
+        on_compared: Callable[[int, Mismatch | None], None],
         *,
         on_demand: bool,
     ) -> None:
-        """Prepare to compare a shard's keys between its primary and its replicas (`members`).
-
-        `on_key(database, key, mismatch)` receives the result for each key.
-
-        `on_demand` is True for a check that an operator requested, and False for the background check. An
-        on-demand check uses larger batches. It also compares the expiry times that key digests omit, which
-        increases the engine's `keyspace_hits` statistic.
-        """
+        """`on_compared(count, mismatch)` receives a number of equal keys with None, or 1 with a mismatch.
+        `on_demand` is True for a check that an operator requested, and False for the background check."""
         self._members = members
-        self._on_key = on_key
-        self._with_expiry_times = on_demand
+        self._on_compared = on_compared
+        self._on_demand = on_demand
         self._batch_keys = ON_DEMAND_BATCH_KEYS if on_demand else BATCH_KEYS
+        self._reads_key_expiry = on_demand
+        self._reads_field_expiry = on_demand and members.has_field_expiry
 
     async def compare_databases(self, databases: Sequence[int]) -> None:
         """Compare all keys in `databases` between primary and replicas, including keys that only a replica
         has."""
+        if reads_strings := self._on_demand and self._members.allows_mget_and_info:
+            await self._skip_unused_expiry()
         for database in databases:
             suspects: set[NodeId] = set()
             cursor = None
             while cursor != b"0":
                 scan = (b"SCAN", cursor or b"0", b"COUNT", b"%d" % self._batch_keys)
-                (cursor, keys), (_, streams) = await self._members.read_primary(
-                    database, [scan, (*scan, b"TYPE", STREAM.name)]
+                typed = [(*scan, b"TYPE", kind.name) for kind in (STREAM, STRING)[: 1 + reads_strings]]
+                (cursor, keys), streams, *strings = await self._members.read_primary(database, [scan, *typed])
+                suspects |= await self._compare_page(
+                    database, keys, set(streams[1]), set(strings[0][1] if strings else ())
                 )
-                suspects |= await self._compare_batch(database, keys, set(streams))
             sizes = await self._members.read_all(database, [(b"DBSIZE",)])
             for replica, size in sizes.replicas.items():
                 # Equal sizes hide an extra key only if the replica lacks another one.
                 if size != sizes.primary or replica in suspects:
                     await self._compare_extra_keys(database, replica)
+
+    async def _skip_unused_expiry(self) -> None:
+        """Omit the reads of the expiry times of keys, or of hash fields, if no member has any. They are then
+        equal on all members at this offset."""
+        found = await self._members.read_all(0, [KEYSPACE])
+        texts = [text for (text,) in (found.primary, *found.replicas.values())]
+        if all(texts):
+            lines = re.findall(rb"^db\d+:.*", b"\n".join(texts), re.MULTILINE)
+            self._reads_key_expiry = not all(b",expires=0," in line for line in lines)
+            self._reads_field_expiry &= not all(map(_NO_FIELD_EXPIRES.search, lines))
 
     async def _compare_extra_keys(self, database: int, replica: NodeId) -> None:
         """Scan `replica` for keys that the primary lacks, and report each as a mismatch."""
@@ -177,19 +194,18 @@ class Comparison:
             cursor, keys = await self._members.scan_replica(replica, database, cursor or b"0")
             for key, size in zip(keys, await self._sizes(database, keys), strict=True):
                 if size is None and (mismatch := await self.compare_key(database, key)) is not None:
-                    self._on_key(database, key, mismatch)
+                    self._on_compared(1, mismatch)
 
     async def _sizes(self, database: int, keys: Sequence[bytes]) -> list[int | None]:
         """Return the bytes of memory that each key uses on the primary (MEMORY USAGE), or None for a missing
         key."""
         return await self._members.read_primary(database, [(b"MEMORY", b"USAGE", key) for key in keys])
 
-    async def _compare_batch(self, database: int, keys: list[bytes], streams: set[bytes]) -> set[NodeId]:
-        """Compare `keys` between primary and replicas, and return the replicas that have a mismatch.
-
-        Also passes each key's result to the `on_key` callback. `streams` is the subset of `keys` that are
-        Redis streams, which cannot be compared by digest.
-        """
+    async def _compare_page(
+        self, database: int, keys: list[bytes], streams: set[bytes], strings: set[bytes]
+    ) -> set[NodeId]:
+        """Compare `keys` between primary and replicas, and return the replicas that have a mismatch. The
+        subset `streams` is compared by content, and the small keys of the subset `strings` with MGET."""
         by_content: list[bytes] = []
         batches: list[list[bytes]] = []
         free_bytes = 0
@@ -203,47 +219,56 @@ class Comparison:
             batches[-1].append(key)
             free_bytes -= size
         for batch in batches:
-            by_content += await self._keys_with_other_digest(database, batch)
+            suspects = await self._suspects_in(database, batch, strings)
+            self._on_compared(len(batch) - len(suspects), None)
+            by_content += sorted(suspects)
         differing: set[NodeId] = set()
         for key in by_content:
             mismatch = await self.compare_key(database, key)
             differing.update(() if mismatch is None else mismatch.replicas)
-            self._on_key(database, key, mismatch)
+            self._on_compared(1, mismatch)
         return differing
 
-    async def _keys_with_other_digest(self, database: int, keys: list[bytes]) -> list[bytes]:
-        """Return the keys whose digest differs between the primary and any replica. Pass the remaining keys
-        to the `on_key` callback as equal."""
-        more = await self._expiry_commands(database, keys) if self._with_expiry_times else []
-        reads = await self._module_reads(database, keys) if self._members.has_modules else {}
+    async def _suspects_in(self, database: int, keys: list[bytes], strings: set[bytes]) -> set[bytes]:
+        """Read the small `keys` on all members at once, and return those that are not known to be equal."""
+        others = [key for key in keys if key not in strings]
+        by_command = {
+            (b"MGET",): [key for key in keys if key in strings],
+            (b"DEBUG", b"DIGEST-VALUE"): others,
+        }
+        lists = {head: names for head, names in by_command.items() if names}
+        more: list[Command] = [(b"PEXPIRETIME", key) for key in keys] if self._reads_key_expiry else []
+        more += await self._field_expiry_commands(database, others) if self._reads_field_expiry else []
+        reads = await self._module_reads(database, others) if self._members.has_modules else {}
         more += without_compression(list(reads))
-        found = await self._members.read_all(database, [(b"DEBUG", b"DIGEST-VALUE", *keys), *more])
+        commands = [(*head, *names) for head, names in lists.items()]
+        found = await self._members.read_all(database, [*commands, *more])
 
-        digests, *ours = found.primary
-        suspects = set() if digests else set(keys)
-        for their_digests, *theirs in found.replicas.values():
-            pairs = zip_longest(keys, digests or (), their_digests or ())
-            suspects.update(key for key, digest, their_digest in pairs if digest != their_digest)
-            for words, one, other in zip(more, ours, theirs, strict=True):
+        suspects: set[bytes] = set()
+        for at, names in enumerate(lists.values()):
+            # None stands for an error, or for a key that is no longer a string.
+            ours = found.primary[at] or [None] * len(names)
+            for theirs in (replies[at] or [None] * len(names) for replies in found.replicas.values()):
+                if ours != theirs or None in ours:
+                    pairs = zip(names, ours, theirs, strict=True)
+                    suspects.update(key for key, one, other in pairs if one is None or one != other)
+        ours = found.primary[len(lists) :]
+        for theirs in (replies[len(lists) :] for replies in found.replicas.values()):
+            for words, one, other in zip(more, ours, theirs, strict=True) if reads or ours != theirs else ():
                 if reads[words].differs([one], [other], 0) if words in reads else one != other:
                     suspects.add(words[1])
-        for key in keys:
-            if key not in suspects:
-                self._on_key(database, key, None)
-        return [key for key in keys if key in suspects]
+        return suspects.intersection(keys)
 
-    async def _expiry_commands(self, database: int, keys: list[bytes]) -> list[Command]:
-        """Return the commands that read the expiry times of `keys` and of their hash fields. These need their
-        own comparison, because a key's digest omits them."""
-        commands: list[Command] = [(b"PEXPIRETIME", key) for key in keys]
-        if self._members.has_field_expiry:
-            read = partial(self._members.read_primary, database)
-            kinds = await read([(b"TYPE", key) for key in keys])
-            hashes = [key for key, kind in zip(keys, kinds, strict=True) if kind == HASH.name]
-            for key, names in zip(hashes, await read([(b"HKEYS", key) for key in hashes]), strict=True):
-                if isinstance(names, list) and names:
-                    commands.append((b"HPEXPIRETIME", key, b"FIELDS", b"%d" % len(names), *names))
-        return commands
+    async def _field_expiry_commands(self, database: int, keys: list[bytes]) -> list[Command]:
+        """Return the commands that read the expiry times of the hash fields in `keys`, which digests omit."""
+        read = partial(self._members.read_primary, database)
+        kinds = await read([(b"TYPE", key) for key in keys])
+        hashes = [key for key, kind in zip(keys, kinds, strict=True) if kind == HASH.name]
+        return [
+            (b"HPEXPIRETIME", key, b"FIELDS", b"%d" % len(names), *names)
+            for key, names in zip(hashes, await read([(b"HKEYS", key) for key in hashes]), strict=True)
+            if isinstance(names, list) and names
+        ]
 
     async def _module_reads(self, database: int, keys: list[bytes]) -> dict[Command, WholeRead]:
         """Return the commands that read those of `keys` whose values the engine's digest does not see, each

@@ -11,8 +11,7 @@ import hiredis
 from azimuth.cluster.errors import AzimuthError
 from azimuth.cluster.front.session.slow_log import OWN_CLIENT_NAME
 from azimuth.cluster.runtime.consistency import index_definitions, libraries
-from azimuth.cluster.runtime.consistency.compare import VERBATIM_BYTES_MAX
-from azimuth.cluster.runtime.valkey.connections import command
+from azimuth.cluster.runtime.consistency.compare import KEYSPACE, VERBATIM_BYTES_MAX
 from azimuth.cluster.runtime.valkey.engine import ValkeyEngine
 from azimuth.cluster.types import Offset
 from azimuth.cluster.value_types.comparison import COMPRESSION_OFF, COMPRESSION_ON, DOCUMENT, DUMP, Command
@@ -23,8 +22,8 @@ WRITE_BYTES: Final = 256 << 10
 _STOPPED: Final = "its engine has stopped"
 # A peer chooses the commands that a replica runs, so they are limited to these.
 ALLOWED: Final = frozenset(
-    b"DBSIZE GETRANGE HLEN HMGET HPEXPIRETIME LLEN LRANGE PEXPIRETIME SCAN SCARD SMISMEMBER STRLEN TIME TYPE "
-    b"XINFO XLEN XPENDING XRANGE ZCARD ZRANGE BF.SCANDUMP CF.DEBUG CF.SCANDUMP DUMP JSON.GET "
+    b"DBSIZE GETRANGE HLEN HMGET HPEXPIRETIME LLEN LRANGE MGET PEXPIRETIME SCAN SCARD SMISMEMBER STRLEN TIME "
+    b"TYPE XINFO XLEN XPENDING XRANGE ZCARD ZRANGE BF.SCANDUMP CF.DEBUG CF.SCANDUMP DUMP JSON.GET "
     b"FT._LIST FT.DICTDUMP FT.INFO FT.SYNDUMP".split()
 )
 
@@ -37,9 +36,9 @@ class ReadFailed(AzimuthError):
 def is_allowed(words: Command) -> bool:
     """Return whether the consistency check may run the command `words` on a replica. Only certain read-only
     commands are allowed."""
-    if tuple(words) in (COMPRESSION_OFF, COMPRESSION_ON, libraries.LIST):
+    if words and (words[0] in ALLOWED or list(words[:2]) == [b"DEBUG", b"DIGEST-VALUE"]):
         return True
-    return bool(words) and (words[0] in ALLOWED or list(words[:2]) == [b"DEBUG", b"DIGEST-VALUE"])
+    return tuple(words) in (COMPRESSION_OFF, COMPRESSION_ON, KEYSPACE, libraries.LIST)
 
 
 async def comparable(commands: Sequence[Command], replies: Sequence[object]) -> list[Any]:
@@ -50,9 +49,11 @@ async def comparable(commands: Sequence[Command], replies: Sequence[object]) -> 
 
 
 def _comparable(commands: Sequence[Command], replies: Sequence[object]) -> list[Any]:
-    found = []
+    found: list[Any] = []
     for words, reply in zip(commands, replies, strict=True):
-        if words[0] == DOCUMENT.name and isinstance(reply, bytes):
+        if isinstance(reply, int) or (words[0] == b"INFO" and isinstance(reply, bytes)):
+            found.append(reply)
+        elif words[0] == DOCUMENT.name and isinstance(reply, bytes):
             found.append(DOCUMENT.summary(reply))
         elif words[0].startswith(b"FT."):
             found.append(index_definitions.defining_part(words[0], reply))
@@ -67,10 +68,10 @@ def _comparable(commands: Sequence[Command], replies: Sequence[object]) -> list[
 
 def condensed(reply: object) -> Any:
     """Return `reply` with long strings replaced by their SHA-256, and errors by None."""
+    if isinstance(reply, bytes):
+        return hashlib.sha256(reply).digest() if len(reply) > VERBATIM_BYTES_MAX else reply
     if isinstance(reply, list):
-        return [condensed(item) for item in reply]
-    if isinstance(reply, bytes) and len(reply) > VERBATIM_BYTES_MAX:
-        return hashlib.sha256(reply).digest()
+        return list(map(condensed, reply))
     return None if isinstance(reply, hiredis.ReplyError) else reply
 
 
@@ -112,7 +113,7 @@ class EngineReader:
                     await self._writer.drain()
                 except OSError:
                     raise ReadFailed(_STOPPED) from None
-            part += command(*words)
+            part += hiredis.pack_command(tuple(words))  # type: ignore[arg-type]
         self._write(part)
 
     def _write(self, data: bytearray) -> None:

@@ -37,6 +37,7 @@ from azimuth.cluster.shard.replica_host import Serving
 from azimuth.cluster.system.security.tls import Identity
 from azimuth.cluster.types import NodeId, Offset
 from azimuth.cluster.value_types.comparison import Command, Replies
+from azimuth.cluster.version import OLDEST_VERSION
 
 PAUSE_S_MAX: Final = 1.0  # how long a replica waits for the offset with its feed paused
 CATCH_UP_S_MAX: Final = 5.0  # how long it may then take to reach the offset
@@ -104,7 +105,7 @@ async def serve_reads(
             finally:
                 waiting.cancel()
             request = waiting.result()
-            commands = msgpack.unpackb(request.commands)
+            commands = msgpack.unpackb(request.commands, use_list=False)
             if not all(map(is_allowed, commands)):
                 raise ReadFailed("it does not know a command of the check")
             pause.feed_up_to(Offset(request.offset))
@@ -157,6 +158,7 @@ class ShardMembers:
         self.has_modules = node.clients.table is not None and any(
             spec.family for spec in node.clients.table.added_specs
         )
+        self.allows_mget_and_info = node.shard_version.lowest > OLDEST_VERSION
         self.skipped: dict[NodeId, str] = {}
         self._node = node
         self._reader = reader

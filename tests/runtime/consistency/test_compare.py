@@ -107,7 +107,7 @@ def test_data_that_a_member_with_a_faster_clock_hides_is_no_mismatch(engines, ou
         for at, words in enumerate(commands):
             if words[0] == b"TIME":
                 replies[at][0] = b"%d" % (int(replies[at][0]) + 3600)
-            elif words[0] == b"DEBUG":
+            elif words[0] in (b"DEBUG", b"MGET"):
                 replies[at] = [b"another digest"]
             elif words[0] in (b"HMGET", b"HPEXPIRETIME"):
                 replies[at][words.index(b"b") - len(words)] = None if words[0] == b"HMGET" else -2
@@ -129,9 +129,40 @@ def test_a_large_value_is_never_digested_or_read_in_one_command(engines):
     many = " ".join(f"element{number}" for number in range(50_000))
     engines.fill(f"RPUSH k {many}", f"RPUSH k {many}")
     assert engines.mismatches() == {}
-    assert not [words for words in engines.commands if words[0] == b"DEBUG"]
+    assert not [words for words in engines.commands if words[0] in (b"DEBUG", b"MGET")]
     spans = [int(words[3]) - int(words[2]) + 1 for words in engines.commands if words[0] == b"LRANGE"]
     assert max(spans) <= WINDOW_ELEMENTS_MAX and sum(spans) >= 2 * 50_000
+
+
+def test_members_get_a_few_commands_for_many_small_keys_without_expiry(engines, monkeypatch):
+    monkeypatch.setattr(compare, "BATCH_BYTES", 1 << 20)
+    script = "HSET hash a 1; MSET " + " ".join(f"{name} v" for name in MANY)
+    engines.fill(script, script)
+    assert engines.mismatches() == {}
+    assert len([words for words in engines.commands if words[0] != b"MEMORY"]) < 20
+    assert {words for words in engines.commands if words[0] == b"DEBUG"} == {
+        (b"DEBUG", b"DIGEST-VALUE", b"hash")
+    }
+
+
+def test_string_that_becomes_another_type_after_the_scan_is_still_compared(engines, monkeypatch):
+    engines.fill("SET k v", "SET k v")
+    read_all = engines.read_all
+
+    async def after_a_write(database, commands):
+        if commands[0][0] == b"MGET":
+            engines.fill("DEL k; SADD k a", "DEL k; SADD k b")
+        return await read_all(database, commands)
+
+    monkeypatch.setattr(engines, "read_all", after_a_write)
+    assert engines.mismatches() == {(0, "k"): "value"}
+
+
+def test_replicas_of_the_previous_release_get_only_commands_that_they_allow(engines):
+    engines.allows_mget_and_info = False
+    engines.fill(f"SET k v; SET t v PXAT {FAR}", f"SET k w; SET t v PXAT {FAR + 1}")
+    assert engines.mismatches() == {(0, "k"): "value", (0, "t"): "expiry time"}
+    assert not [words for words in engines.commands if words[0] in (b"MGET", b"INFO")]
 
 
 def test_the_background_check_of_small_keys_counts_no_keyspace_hits(engines):

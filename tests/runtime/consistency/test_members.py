@@ -9,10 +9,12 @@ import pytest
 
 from azimuth.cluster.runtime.consistency import members
 from azimuth.cluster.shard.replica_host import Serving
+from azimuth.cluster.version import VERSION
 
 
 def node_that_is(serving):
-    return MagicMock(**{"replica.serving": serving, "raft.term": 1, "settings.raft.round_trip_ms": 0})
+    state = {"replica.serving": serving, "raft.term": 1, "shard_version.lowest": VERSION}
+    return MagicMock(**state, **{"settings.raft.round_trip_ms": 0})
 
 
 class ReplicaCall:

@@ -12,6 +12,7 @@ class TwoEngines:
     primary = "primary"
     has_field_expiry = True
     has_modules = False
+    allows_mget_and_info = True
 
     def __init__(self, ours, theirs):
         self.ours, self.theirs = ours, theirs
@@ -46,9 +47,9 @@ class TwoEngines:
     def mismatches(self, on_demand=True):
         found = {}
 
-        def on_key(database, key, mismatch):
+        def on_compared(count, mismatch):
             if mismatch is not None:
-                found[database, key.decode()] = mismatch.what
+                found[mismatch.database, mismatch.key.decode()] = mismatch.what
 
-        asyncio.run(Comparison(self, on_key, on_demand=on_demand).compare_databases([0, 1]))
+        asyncio.run(Comparison(self, on_compared, on_demand=on_demand).compare_databases([0, 1]))
         return found
