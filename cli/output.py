@@ -5,8 +5,10 @@ consoles and the text columns of progress bars only with the functions here.
 """
 
 import json
+import threading
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext, suppress
+from functools import partial
 from typing import IO, TYPE_CHECKING, Any
 
 import click
@@ -22,6 +24,7 @@ if TYPE_CHECKING:
     from rich.progress import TextColumn
 
 PIPED_COLUMNS = 200
+PROGRESS_LINE_S = 5.0
 
 
 class LiteralConsole(Console):
@@ -79,15 +82,37 @@ def two_columns() -> Table:
 
 
 @contextmanager
-def progress(text: str) -> Iterator[Callable[[str], None]]:
-    """Show a spinner on stderr if that is a terminal, and yield a callback that updates the spinner's text.
+def progress_lines(text: str) -> Iterator[Callable[[str], None]]:
+    """Print the latest progress to stderr every PROGRESS_LINE_S, and yield the callback that sets it."""
+    latest, ended = [text], threading.Event()
+
+    def print_lines() -> None:
+        with suppress(OSError):  # the work goes on if the pipe's reader has left
+            while not ended.wait(PROGRESS_LINE_S):
+                part = latest[0]
+                share = f" ({part.done / part.total:.0%})" if isinstance(part, Part) and part.total else ""
+                click.echo(f"{part}{share}", err=True)
+
+    printer = threading.Thread(target=print_lines, name="progress", daemon=True)
+    printer.start()
+    try:
+        yield partial(latest.__setitem__, 0)
+    finally:
+        ended.set()
+        printer.join()
+
+
+@contextmanager
+def progress(text: str, *, in_pipe: bool = False) -> Iterator[Callable[[str], None]]:
+    """Show a spinner on stderr, and yield a callback that updates the spinner's text.
 
     If the callback gets a `Part` (a string with `done` and `total`), a progress bar and a time estimate
-    appear too.
+    appear too. If stderr is no terminal, nothing is shown, or with `in_pipe` a line every few seconds.
     """
     console = LiteralConsole(stderr=True, soft_wrap=True)  # commands printed above the bar stay one line
     if not console.is_terminal:
-        yield lambda text: None
+        with progress_lines(text) if in_pipe else nullcontext(lambda text: None) as on_text:
+            yield on_text
         return
     from rich.progress import BarColumn, Progress, SpinnerColumn, TimeRemainingColumn
 

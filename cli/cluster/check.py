@@ -40,7 +40,7 @@ def check(shards: tuple[str, ...], directory: Path, as_json: bool) -> None:
         azimuth check --shard 0002
         azimuth check --json | jq '.shards[].mismatches'
     """
-    with progress("checking") as on_progress:
+    with progress("checking", in_pipe=True) as on_progress:
         results = check_cluster(Launcher(directory), shards, on_progress)
     differing = [mismatch for result in results for mismatch in result.mismatches]
     incomplete = [result.shard for result in results if not result.is_complete]

@@ -81,7 +81,7 @@ def list_slots(no_sizes: bool, directory: Path, as_json: bool) -> None:
         azimuth slots list
     """
     launcher, sizes = Launcher(directory), dict[ShardId, ShardSizes]()
-    with launcher.admin() as client, progress("measuring the slots") as on_progress:
+    with launcher.admin() as client, progress("measuring the slots", in_pipe=True) as on_progress:
         owners = read_owners(launcher, client)
         if not no_sizes:
             primaries = primaries_by_shard(client.statuses(launcher.node_ids()).values(), confirmed=True)

@@ -8,7 +8,7 @@ from typing import Any
 import click
 from rich.progress import BarColumn, Progress, TaskProgressColumn, TimeRemainingColumn
 
-from azimuth.cli.output import stderr_console, text_column
+from azimuth.cli.output import progress_lines, stderr_console, text_column
 from azimuth.cluster.backups.commands.catalog import MANIFEST, Report, check_any_name
 from azimuth.cluster.backups.commands.known_stores import open_for_reading, open_for_writing
 from azimuth.cluster.backups.commands.locations import open_repository
@@ -16,6 +16,7 @@ from azimuth.cluster.backups.commands.store import SnapshotRepository
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.settings import effective_config
 from azimuth.cluster.errors import ConfigError
+from azimuth.cluster.operations.progress import Part
 from azimuth.cluster.operations.progress import size_text as size_text
 from azimuth.cluster.system.config import SnapshotSettings
 
@@ -104,10 +105,11 @@ def vars_of(value: Any) -> dict[str, Any]:
 
 @contextmanager
 def bar() -> Iterator[Report]:
-    """Yield a progress callback that shows one bar per step on stderr, if that is a terminal."""
+    """Yield a progress callback that shows one bar per step on stderr, or lines if that is no terminal."""
     screen = stderr_console()
     if not screen.is_terminal:
-        yield lambda what, done, total: None
+        with progress_lines("starting") as on_text:
+            yield lambda what, done, total: on_text(Part(what, done, total))
         return
     columns = (text_column("{task.description}"), BarColumn(), TaskProgressColumn(), TimeRemainingColumn())
     with Progress(*columns, console=screen, transient=True) as progress:

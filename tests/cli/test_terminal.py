@@ -3,6 +3,7 @@ terminal."""
 
 import io
 import json
+import queue
 import re
 import subprocess
 import sys
@@ -13,9 +14,11 @@ from rich.progress import Progress
 from rich.table import Table
 from rich.text import Text
 
+from azimuth.cli import output
 from azimuth.cli.output import LiteralConsole, print_json, text_column
 from azimuth.cli.terminal import EscapingStream
 from azimuth.cli.testing.run_options import spinner
+from azimuth.cluster.operations.progress import Part
 from tests.support.programs import AZIMUTH
 
 MARKUP = "[bold]EUR[/x] :smile:"
@@ -75,3 +78,15 @@ def test_commands_use_no_part_of_rich_that_interprets_markup() -> None:
     )
     files = [path for path in (Path(__file__).parents[2] / "cli").rglob("*.py") if path.name != "output.py"]
     assert files and not [path for path in files if unsafe.search(path.read_text(encoding="utf-8"))]
+
+
+def test_long_job_prints_its_latest_progress_to_a_pipe(monkeypatch):
+    lines = queue.Queue()
+    monkeypatch.setattr(output, "PROGRESS_LINE_S", 0.001)
+    monkeypatch.setattr(output.click, "echo", lambda line, err: lines.put((line, err)))
+    with output.progress("checking", in_pipe=True) as on_progress:
+        assert lines.get(timeout=60) == ("checking", True)
+        on_progress(Part("250 keys", 250, 1000))
+        while (line := lines.get(timeout=60)[0]) == "checking":
+            pass
+    assert line == "250 keys (25%)"
