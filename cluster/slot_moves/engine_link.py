@@ -36,7 +36,7 @@ class EngineCall:
 
 
 class EngineLink:
-    def __init__(self, host: SlotsHost, on_answered: Callable[[], None]) -> None:
+    def __init__(self, host: SlotsHost, on_answered: Callable[[], object]) -> None:
         self._host = host
         self._on_answered = on_answered
         self._lane: Lane | None = None
@@ -61,13 +61,13 @@ class EngineLink:
         return self._until_run(partial(self.send, commands))
 
     def read_each(
-        self, commands: Sequence[Command], keys: Sequence[bytes]
+        self, commands: Sequence[Command], keys: Sequence[bytes], options: Command = ()
     ) -> Generator[int | None, None, EngineCall]:
-        """Run one of `commands` after the other for all `keys`, as `read` does. Each key is encoded only
-        once."""
-        encoded = [b"", *_bulks(keys)]
-        heads = (b"*%d\r\n%b" % (len(command) + 1, b"".join(_bulks(command))) for command in commands)
-        data = b"".join(head.join(encoded) for head in heads)
+        """Run one of `commands` after the other for all `keys`, as `read` does. `options` follow each key.
+        Each key is encoded only once."""
+        encoded, tail = _bulks(keys), b"".join(_bulks(options))
+        heads = (b"*%d\r\n%b" % (len(it) + 1 + len(options), b"".join(_bulks(it))) for it in commands)
+        data = b"".join(head + (tail + head).join(encoded) + tail for head in heads if keys)
         return self._until_run(partial(self._write, data, len(commands) * len(keys)))
 
     def _until_run(self, send: Callable[[], EngineCall]) -> Generator[int | None, None, EngineCall]:
