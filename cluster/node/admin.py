@@ -97,7 +97,9 @@ class NodeAdmin:
             },
             move=_running_move(node),
             tells_slots=previous_release.TELLS_SLOTS,
-            slots=[str(slots) for slots in node.shard_map.slots_of(node.shard.id)],
+            slots=node.shard_map.cached(
+                "status", lambda: list(map(str, node.shard_map.slots_of(node.shard.id)))
+            ),
             voters=sorted(node.raft.membership.voters),
             learners=sorted(node.raft.membership.learners),
             members=node.roster.members(node.raft.membership).encode(),

@@ -5,7 +5,6 @@ report before the command and in a report right behind it. Otherwise the command
 router and the shard agree. A shard that gets slots later is asked again too.
 """
 
-from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from azimuth.cluster.errors import Err, TryAgain
@@ -42,6 +41,7 @@ class KeyspaceCommand:
         self._results: dict[ShardId, _Result] = {}
         self._errors: dict[ShardId, bytes] = {}
         self._reports: dict[ShardId, list[NodeReport]] = {}  # the last one before each attempt
+        self._attempted_slots: dict[ShardId, int] = {}  # in the last attempt, as a bit mask
         self._flushed_slots = 0
         self.received_bytes = 0
 
@@ -51,7 +51,7 @@ class KeyspaceCommand:
         return next((shard for shard in shards if not self._is_covered(shard)), None)
 
     def _is_covered(self, shard: ShardId) -> bool:
-        slots = _bit_mask(self._routes.layout.slots[shard])
+        slots = self._routes.bitmaps[shard]
         if self._is_flush:
             return not slots & ~self._flushed_slots
         return shard in self._results and self._results[shard].slots == slots
@@ -69,6 +69,7 @@ class KeyspaceCommand:
         if report.awaits_slots or report.layout.slots.get(shard) != self._routes.layout.slots[shard]:
             return None
         used.append(report)
+        self._attempted_slots[shard] = self._routes.bitmaps[shard]
         return self._raw, encode_command([ROUTES, report.layout.id.encode()])
 
     def on_reply(self, shard: ShardId, reply: bytes) -> None:
@@ -87,8 +88,8 @@ class KeyspaceCommand:
         assert before is not None, "`begin` has checked it"
         after, slots = report.layout or before, before.slots[shard]
         if not report.awaits_slots and (after.epoch, after.slots.get(shard)) == (before.epoch, slots):
-            self._results[shard] = self._results[shard]._replace(slots=_bit_mask(slots))
-            self._flushed_slots |= _bit_mask(slots)
+            self._results[shard] = self._results[shard]._replace(slots=self._attempted_slots[shard])
+            self._flushed_slots |= self._attempted_slots[shard]
         elif len(self._reports[shard]) >= ATTEMPTS_MAX:
             self.fail(shard, SLOTS_MOVING.resp())
 
@@ -162,7 +163,3 @@ class ScanStep(KeyspaceCommand):
         left = self._prefixes[1:] if at_node == b"0" else self._prefixes
         cursor = left[0] * _NODE_CURSORS + self._for_client(int(at_node)) if left else 0
         return [b"*2\r\n" + encode_bulk(b"%d" % cursor) + keys]
-
-
-def _bit_mask(ranges: Sequence[tuple[int, int]]) -> int:
-    return sum((2 << last) - (1 << first) for first, last in ranges)

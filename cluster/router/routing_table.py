@@ -14,6 +14,7 @@ from typing import Final
 from azimuth.cluster.forwarder.resumption import Primary
 from azimuth.cluster.front.commands.routes import Address, Layout, NodeReport
 from azimuth.cluster.front.forwarding.identity import NodeIdentity
+from azimuth.cluster.shard.routing.slots import bitmap_of
 from azimuth.cluster.types import SLOT_COUNT, NodeId, ShardId, Slot
 
 HOLDS_SHARED_STATE = True
@@ -40,6 +41,7 @@ class RoutingTable:
         self._doubts: dict[ShardId, tuple[Primary, int, int]] = {}
         self.layout = Layout("", -1, {}, {})  # the one from which the slots come
         self.owners: list[ShardId] = []  # by slot
+        self.bitmaps: dict[ShardId, int] = {}  # the slots of each shard
 
     @property
     def lacks_primary(self) -> bool:
@@ -135,13 +137,15 @@ class RoutingTable:
         self.announced |= {node: [one.addresses[node]] for node, one in layouts if node in one.addresses}
 
     def _update_slots(self, layout: Layout) -> None:
+        if layout.epoch <= self.layout.epoch:
+            return
         ranges = sorted(
             (first, last, shard) for shard, owned in layout.slots.items() for first, last in owned
         )
-        is_complete = sum(last - first + 1 for first, last, _ in ranges) == SLOT_COUNT
-        if layout.epoch <= self.layout.epoch or not is_complete:
+        if sum(last - first + 1 for first, last, _ in ranges) != SLOT_COUNT:
             return  # a node may hear of moved slots before it hears of their new shard
         self.layout = layout
+        self.bitmaps = {shard: bitmap_of(owned) for shard, owned in layout.slots.items()}
         self.layouts_seen += 1
         self.shards_seen += len(self.shards)
         self.shards = sorted({shard for *_, shard in ranges})

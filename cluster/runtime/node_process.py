@@ -48,7 +48,7 @@ from azimuth.cluster.front.clients.memory_meter import CLIENT_MEMORY_BYTES_MAX, 
 from azimuth.cluster.front.forwarding.multiplexing import ROUTERS_MAX
 from azimuth.cluster.front.native.path import NativePath, NativePathHost
 from azimuth.cluster.front.protocol.lua import place_text
-from azimuth.cluster.front.rules.key_guard import slots_text
+from azimuth.cluster.front.rules.key_guard import RANGES_MAX, slots_for_scripts, slots_text
 from azimuth.cluster.front.session.host import Transport
 from azimuth.cluster.front.session.native_client import Acceptor, SessionOwner
 from azimuth.cluster.front.session.session import Session
@@ -637,8 +637,11 @@ class NodeProcess:
     def _update_engine_place(self) -> None:
         if self.engine is not None:
             clients = self.node.clients
-            slots = slots_text(clients.shard_map.slots_of(self.spec.shard))
-            self.engine.set_place(place_text({**clients.info.place(), "slots": slots}))
+            slots = clients.shard_map.slots_of(self.spec.shard)
+            place = {**clients.info.place(), "slots": slots_text(slots)}
+            if len(slots) > RANGES_MAX:  # a library that an earlier release has stored reads only `slots`
+                place["slot_bitmap"] = slots_for_scripts(slots)
+            self.engine.set_place(place_text(place))
 
     def _note_serving(self, now: int) -> None:
         self._serving_after_us = now - self.started_us + self._process_age_us

@@ -14,6 +14,7 @@ An answer for which this node has no memory is treated as lost, so its shard is 
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import lru_cache
 from itertools import pairwise
 from typing import Final, NamedTuple, Protocol
 
@@ -207,7 +208,7 @@ class FanOut:
         answers = request.answers
         if request.query.reads_documents:
             answers = {shard: answer for shard, answer in sorted(answers.items()) if answer.slots}
-            if not covers_each_slot_once([answer.slots for answer in answers.values()]):
+            if not covers_each_slot_once(tuple(answer.slots for answer in answers.values())):
                 owners = self._host.slot_owners()
                 outdated = [
                     shard for shard, answer in request.answers.items() if answer.slots != owners.get(shard)
@@ -251,6 +252,7 @@ class FanOut:
             self._host.send(sequencer, DefinitionsDiffer())
 
 
-def covers_each_slot_once(shards: Sequence[Slots]) -> bool:
+@lru_cache(1)
+def covers_each_slot_once(shards: tuple[Slots, ...]) -> bool:
     ranges = [(-1, -1), *sorted(slots for owned in shards for slots in owned), (SLOT_COUNT, SLOT_COUNT)]
     return all(last + 1 == first for (_, last), (first, _) in pairwise(ranges))

@@ -61,14 +61,15 @@ class SearchHost:
     def is_serving(self) -> bool:
         return not self._context.installing and self.served_term() is not None
 
-    def _slots_of(self, shard: ShardId) -> Slots:
-        return tuple((first, last) for first, last in self._context.shard_map.slots_of(shard))
-
     def own_slots(self) -> Slots:
-        return self._slots_of(self._context.shard.id)
+        return self.slot_owners().get(self._context.shard.id, ())
 
     def slot_owners(self) -> Mapping[ShardId, Slots]:
-        return {shard.id: self._slots_of(shard.id) for shard in self._context.topology.shards}
+        shard_map, shards = self._context.shard_map, self._context.topology.shards
+        return shard_map.cached(
+            "search slots",
+            lambda: {it.id: tuple((a, b) for a, b in shard_map.slots_of(it.id)) for it in shards},
+        )
 
     def has_foreign_keys(self) -> bool:
         return self._context.moves.table.has_foreign_keys

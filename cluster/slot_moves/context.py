@@ -245,8 +245,10 @@ class SlotLedger:
             topology = replace(
                 topology, shards=with_first_owners(topology.shards, self.record.first_owners)[0]
             )
-        logged = ShardMap(topology)
-        logged.learn_slots(self.record.ownership)
+        logged = self.shard_map
+        if (logged.topology.shards, logged.ownership) != (topology.shards, self.record.ownership):
+            logged = ShardMap(topology)
+            logged.learn_slots(self.record.ownership)
         ranges: Sequence[tuple[int, int]] = logged.slots_of(self.own)
         # The first shard's configuration also lists the slots of removed shards.
         if foreign := {slot for slot in self.host.orphans if self.record.ownership.since(slot) is None}:

@@ -45,6 +45,7 @@ from azimuth.cluster.types import Log, NodeId, Offset, ShardId, Slot, Term
 
 SCAN_KEYS: Final = 1_000
 HOLD_US_MAX: Final = 60_000_000
+RANGE_WORK_BYTES: Final = 512  # a new map of the slots takes as long as copying this much for each range
 
 
 class SlotMoves(SlotLedger):
@@ -65,6 +66,7 @@ class SlotMoves(SlotLedger):
         self._sweeping: object = None
         self.cleanup_steps = 0  # grows while leftovers are deleted
         self.awaits_owners = False  # the log is new, and does not say yet which slots are this shard's
+        self._announced: Ownership | None = None  # the last map that this node has broadcast
         self._conditions: object = None  # when the host was last notified
         self.engine = EngineLink(host, self.resume)
         self.incoming = Import(self, self.engine, self.learn_update)
@@ -80,13 +82,12 @@ class SlotMoves(SlotLedger):
         record = decode_record(data)
         if record.version <= self.record.version:
             return
+        self.host.expect_work(RANGE_WORK_BYTES * len(record.ownership.runs))
         news = record.ownership.news(self.record.ownership)
         is_cleaned = not self.record.leftovers <= record.leftovers  # the engine may not be that far
         self.record, self.awaits_owners = record, bool(record.awaited)
         self.shard_map.learn_slots(record.ownership)
-        new = frozenset(slot for change in news if change.since.shard == self.own for slot in change.slots)
-        lost = (change for change in news if change.since.shard != self.own)
-        given = frozenset[Slot]().union(*map(self._owned_before, lost))
+        new, given = self._slots_gained(news), self._slots_lost(news)
         if new or is_cleaned:
             self._behind = new | (self._behind[0] if self._behind else frozenset()), None
         self._log.debug(
@@ -97,14 +98,17 @@ class SlotMoves(SlotLedger):
         if given:
             self.host.on_slots_given(given)
 
-    def _owned_before(self, change: Change) -> Iterable[Slot]:
-        """Return the slots of `change` that this shard has owned until then."""
-        if change.before is not None:
-            return change.slots if change.before.shard == self.own else ()
-        first = [
-            slots for shard in self.shard_map.topology.shards if shard.id == self.own for slots in shard.slots
-        ]
-        return slots_in(first).intersection(change.slots)
+    def _slots_gained(self, news: list[Change]) -> frozenset[Slot]:
+        """Return the slots that `news` give to this shard."""
+        return slots_in([(it.first, it.last) for it in news if it.since.shard == self.own])
+
+    def _slots_lost(self, news: list[Change]) -> frozenset[Slot]:
+        """Return the slots that `news` take from this shard."""
+        lost = [change for change in news if change.since.shard != self.own]
+        first = [slots for it in self.shard_map.topology.shards if it.id == self.own for slots in it.slots]
+        unmoved = slots_in([(it.first, it.last) for it in lost if it.before is None])
+        received = slots_in([(it.first, it.last) for it in lost if it.before and it.before.shard == self.own])
+        return received | (unmoved and unmoved & slots_in(first))
 
     def on_committed(self, *, leads: bool) -> None:
         """Advance the slot moves after a Raft entry about slot ownership has committed.
@@ -116,7 +120,9 @@ class SlotMoves(SlotLedger):
         if self._behind is not None:
             self._catch_up()
         if leads:
-            self.host.broadcast(SlotUpdate(self.shard_map.ownership.encode()))
+            if self._announced is not self.shard_map.ownership:
+                self._announced = self.shard_map.ownership
+                self.host.broadcast(SlotUpdate(self._announced.encode()))
             if self.export is not None:
                 self.export.resume()
             self.incoming.on_record()
@@ -134,7 +140,7 @@ class SlotMoves(SlotLedger):
 
     def _claim(self) -> None:
         """Propose a Raft entry that records this shard as the owner of newly received slots."""
-        if self.unclaimed and self.unclaimed != (missing := self.missing):
+        if self.unclaimed and not self.is_changing and self.unclaimed != (missing := self.missing):
             self.change(ownership=self.record.ownership.merged(self.shard_map.ownership.without(missing)))
 
     def await_owners(self, awaited: Awaited) -> None:
@@ -155,26 +161,28 @@ class SlotMoves(SlotLedger):
 
     def update_held(self) -> None:
         """Replace the table of slots, and notify the node if waiting commands may be affected."""
-        news = self.shard_map.ownership.news(self.record.ownership)
-        ours = (change for change in news if change.since.shard == self.own)
-        self.unclaimed = frozenset(slot for change in ours for slot in change.slots)
+        known, logged = self.shard_map.ownership, self.record.ownership
+        self.unclaimed = self.shard_map.cached(
+            ("unclaimed", logged), lambda: self._slots_gained(known.news(logged))
+        )
         # Orphans appear to belong to the first shard only until a peer reports their real owner.
         held = self.unclaimed | {
             slot for slot in self.host.orphans if self.shard_map.ownership.since(slot) is None
         }
         if self.awaits_owners:
-            held |= slots_in(self.shard_map.slots_of(self.own))
+            held |= self.shard_map.slot_set_of(self.own)
         if self._behind is not None:
             held |= self._behind[0]
         held |= self.host.hidden_owned_slots
         incomplete, before = held, self.table
         if self.export is not None and self.export.is_holding:
             held |= self.export.slots
+        held = before.held if held == before.held else held  # the native path compares by identity
         leaving = frozenset() if self.export is None else self.export.left
         is_behind = bool(self.unclaimed) or self._behind is not None
         self.table = SlotTable(self.shard_map, self.own, self.record, leaving, incomplete, held, is_behind)
         conditions = self.record.version, self.table.has_foreign_keys, self.holds_scripts, self.busy
-        if held != before.held or conditions != self._conditions:
+        if held is not before.held or conditions != self._conditions:
             self._conditions = conditions
             self.host.on_route_changed()
 

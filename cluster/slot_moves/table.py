@@ -10,7 +10,6 @@ from functools import cached_property
 
 from azimuth.cluster.shard.routing.shard_map import ShardMap
 from azimuth.cluster.shard.routing.slot_ownership import SlotRecord
-from azimuth.cluster.shard.routing.slots import slots_in
 from azimuth.cluster.types import ShardId, Slot
 
 
@@ -45,17 +44,18 @@ class SlotTable:
         """The slots into which a move may copy keys: incoming ones that are not known to have been given."""
         if self.record.incoming is None:
             return frozenset()
-        return self.record.incoming.slots - self.left_over - slots_in(self.shard_map.slots_of(self.own))
+        return self.record.incoming.slots - self.left_over - self.shard_map.slot_set_of(self.own)
 
     @property
     def left_over(self) -> frozenset[Slot]:
         """The slots whose keys a cleanup may delete."""
         return self.record.leftovers
 
-    @cached_property
+    @property
     def received(self) -> frozenset[Slot]:
         """The slots that moves have given to this shard, according to its log."""
-        return self.record.ownership.moved_to(self.own)
+        logged = self.record.ownership
+        return self.shard_map.cached(("received", logged), lambda: logged.moved_to(self.own))
 
     @property
     def foreign(self) -> frozenset[Slot]:

@@ -18,7 +18,6 @@ from collections.abc import Callable
 from typing import Final
 
 from azimuth.cluster.shard.routing.slot_ownership import Incoming, Ownership, decode_ownership
-from azimuth.cluster.shard.routing.slots import slots_in
 from azimuth.cluster.slot_moves.context import MoveFailed, SlotLedger
 from azimuth.cluster.slot_moves.engine_link import EngineLink
 from azimuth.cluster.slot_moves.messages import (
@@ -143,7 +142,7 @@ class Import:
             return  # `on_record` repeats the request
         elif self._ledger.missing:
             self._answer("it lacks slots that were moved to it before: see `azimuth status`")
-        elif offer.slots & slots_in(self._ledger.shard_map.slots_of(self._ledger.own)):
+        elif offer.slots & self._ledger.shard_map.slot_set_of(self._ledger.own):
             self._answer("it owns some of them already")
         elif self._host.has_postponed_searches():
             return  # the source repeats the request
@@ -176,7 +175,7 @@ class Import:
         if self.pieces is not None:
             self.pieces.fail(MoveFailed("the move is over"))
         if ledger.unclaimed == ledger.missing and not self.running_bytes:  # the cleanup would miss their keys
-            left = incoming.slots - slots_in(ledger.shard_map.slots_of(ledger.own))
+            left = incoming.slots - ledger.shard_map.slot_set_of(ledger.own)
             ledger.change(incoming=None, leftovers=ledger.record.leftovers | left)
 
     # -- timers --

@@ -3,7 +3,7 @@
 import pytest
 
 from azimuth.cluster.front.commands import cursors
-from azimuth.cluster.front.commands.routes import Layout, NodeReport, encode_report
+from azimuth.cluster.front.commands.routes import NodeReport, encode_report, new_layout
 from azimuth.cluster.front.protocol.resp import OK
 from azimuth.cluster.router.keyspace import KeyspaceCommand, ScanStep
 from azimuth.cluster.router.routing_table import RoutingTable
@@ -20,7 +20,7 @@ def report_move(routes, shards, mark=MARK):
     """Give `routes` the primaries' reports of a newer layout, in which `shards` shards own slots."""
     slots = {f"{number:04}": [(number - 1, number - 1)] for number in range(1, shards)}
     slots[f"{shards:04}"] = [(shards - 1, SLOT_COUNT - 1)]
-    layout = Layout("", routes.layout.epoch + 1, slots, {})
+    layout = new_layout(routes.layout.epoch + 1, slots, {})
     for shard in slots:
         routes.add_report(("", 0), REPORT._replace(node=shard, shard=shard, layout=layout, cursor_mark=mark))
     return routes
@@ -76,7 +76,7 @@ def test_flush_is_repeated_only_for_slots_that_it_has_missed(before, after, agai
 
 def test_reply_does_not_count_if_slots_have_left_and_returned_meanwhile():
     routes = report_move(RoutingTable(), 1)
-    later = REPORT._replace(layout=routes.layout._replace(epoch=2))
+    later = REPORT._replace(layout=new_layout(2, routes.layout.slots, {}))
     attempt(command := KeyspaceCommand(routes, b"DBSIZE"), b":0\r\n", later)
     assert command.next_shard() == FIRST and command.begin(FIRST) is None
 

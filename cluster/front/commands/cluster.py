@@ -21,7 +21,7 @@ single nodes. Subcommands that change the layout are rejected in `front/protocol
 
 import re
 from collections.abc import Callable
-from typing import Final
+from typing import Any, Final
 
 from azimuth.cluster.az.topology import NodeSpec, ShardSpec, Topology, redis_node_id, redis_shard_id
 from azimuth.cluster.errors import Err
@@ -35,7 +35,7 @@ from azimuth.cluster.front.protocol.resp import (
 )
 from azimuth.cluster.shard.routing.health import Health
 from azimuth.cluster.shard.routing.shard_map import ShardMap
-from azimuth.cluster.shard.routing.slots import key_slot
+from azimuth.cluster.shard.routing.slots import SlotRange, key_slot
 from azimuth.cluster.types import SLOT_COUNT, NodeId
 
 _ADDRESS: Final = re.compile(r"[0-9.]+|[0-9A-Fa-f:.]*:[0-9A-Fa-f:.]*")
@@ -115,7 +115,7 @@ class ClusterView:
     # -- SLOTS, SHARDS -------------------------------------------------------------------------------------
 
     def slots(self, args: list[bytes]) -> bytes:
-        rows = []
+        tails = {}  # by shard: the length of its rows, and their nodes
         for shard in self.topology.shards:
             if (primary := self.primary(shard)) is None:
                 continue
@@ -124,9 +124,18 @@ class ClusterView:
                 for node in self.members(shard)
                 if node.id == primary.id or self.health(node) is Health.ONLINE
             ]
-            for first, last in self.shard_map.slots_of(shard.id):
-                rows.append((first, encode_array([encode_integer(first), encode_integer(last), *nodes])))
-        return encode_array([row for _, row in sorted(rows)])
+            tails[shard.id] = 2 + len(nodes), b"".join(nodes)
+        last_reply: list[Any] = self.shard_map.cached(("CLUSTER SLOTS", self.protocol), lambda: [None, b""])
+        if last_reply[0] != tails:
+            ranges = sorted((*slots, *tails[it]) for it in tails for slots in self.shard_map.slots_of(it))
+            rows = [b"*%d\r\n:%d\r\n:%d\r\n%b" % (size, low, high, tail) for low, high, size, tail in ranges]
+            last_reply[:] = tails, encode_array(rows)
+        return bytes(last_reply[1])
+
+    def _of_slots[T](self, shard: ShardSpec, describe: Callable[[list[SlotRange]], T]) -> T:
+        """Return what `describe` makes of the shard's slot ranges, which is cached until they change."""
+        shard_map = self.shard_map
+        return shard_map.cached((describe, shard.id), lambda: describe(shard_map.slots_of(shard.id)))
 
     def _slots_node(self, node: NodeSpec) -> bytes:
         metadata = self._map({b"availability-zone": encode_bulk(node.az.encode())})
@@ -137,11 +146,10 @@ class ClusterView:
     def shards(self, args: list[bytes]) -> bytes:
         rows = []
         for shard in self.topology.shards:
-            bounds = [encode_integer(bound) for slots in self.shard_map.slots_of(shard.id) for bound in slots]
             nodes = [self._shards_node(shard, node) for node in self.members(shard)]
             shard_id = redis_shard_id(self.topology.cluster_id, shard.id).encode()
             fields = {
-                b"slots": encode_array(bounds),
+                b"slots": self._of_slots(shard, _encode_bounds),
                 b"nodes": encode_array(nodes),
                 b"id": encode_bulk(shard_id),
             }
@@ -189,9 +197,9 @@ class ClusterView:
         link = "disconnected" if fails else "connected"
         of = "-" if is_primary or primary is None else self.redis_id(primary)
         epoch = self.shard_map.config_epoch(shard.id)
-        slots = [str(slots) for slots in self.shard_map.slots_of(shard.id)] if is_primary else []
+        slots = self._of_slots(shard, _ranges_text) if is_primary else ""
         address = f"{host}:{port}@{node.peer_port}{hostname}"
-        return " ".join([self.redis_id(node), address, flags, of, "0", "0", str(epoch), link, *slots])
+        return " ".join([self.redis_id(node), address, flags, of, "0", "0", str(epoch), link]) + slots
 
     def replicas(self, args: list[bytes]) -> bytes:
         wanted = args[2].decode("utf-8", "surrogateescape")
@@ -215,9 +223,7 @@ class ClusterView:
         shards = self.topology.shards
         members = [node for shard in shards for node in self.members(shard)]
         led = [shard for shard in shards if self.shard_map.leader(shard.id) is not None]
-        slots_led = sum(
-            last - first + 1 for shard in led for first, last in self.shard_map.slots_of(shard.id)
-        )
+        slots_led = sum(self._of_slots(shard, _count) for shard in led)
         fields = {
             "cluster_state": "ok" if len(led) == len(shards) else "fail",
             "cluster_slots_assigned": SLOT_COUNT,
@@ -250,6 +256,18 @@ class ClusterView:
 
     def help(self, args: list[bytes]) -> bytes:
         return encode_array([encode_simple(line) for line in HELP])
+
+
+def _encode_bounds(ranges: list[SlotRange]) -> bytes:
+    return encode_array([encode_integer(bound) for slots in ranges for bound in slots])
+
+
+def _ranges_text(ranges: list[SlotRange]) -> str:
+    return "".join(f" {slots}" for slots in ranges)
+
+
+def _count(ranges: list[SlotRange]) -> int:
+    return sum(last - first + 1 for first, last in ranges)
 
 
 _REPLIES: Final[dict[bytes, Callable[[ClusterView, list[bytes]], bytes]]] = {

@@ -53,6 +53,7 @@ class Layout(NamedTuple):
     epoch: int  # the sum of all slots' epochs, which grows with every move
     slots: Mapping[ShardId, list[tuple[int, int]]]  # the first and last slot of each range
     addresses: Mapping[NodeId, Address]
+    text: str = ""  # on a node: the other fields as JSON, which every router gets
 
 
 class NodeReport(NamedTuple):
@@ -96,13 +97,22 @@ def layout_of(shard_map: ShardMap) -> Layout:
         for shard in topology.shards
     }
     addresses = {node.id: node.client_address for node in topology.nodes if not node.journal_only}
-    digest = hashlib.sha256(json.dumps([epoch, slots, addresses]).encode()).hexdigest()[:16]
-    return Layout(digest, epoch, slots, addresses)
+    return new_layout(epoch, slots, addresses)
+
+
+def new_layout(
+    epoch: int, slots: Mapping[ShardId, list[tuple[int, int]]], addresses: Mapping[NodeId, Address]
+) -> Layout:
+    """Return a layout with its id and its text."""
+    text = json.dumps({"epoch": epoch, "slots": slots, "addresses": addresses})
+    digest = hashlib.sha256(text.encode()).hexdigest()[:16]
+    return Layout(digest, epoch, slots, addresses, f'{text[:-1]}, "id": "{digest}"}}')
 
 
 def encode_report(report: NodeReport) -> bytes:
-    layout = None if report.layout is None else report.layout._asdict()
-    return encode_bulk(json.dumps({**report._asdict(), "layout": layout, **REPORT_FLAGS}).encode())
+    fields = {**report._asdict(), **REPORT_FLAGS}
+    layout = fields.pop("layout")
+    return encode_bulk(f'{json.dumps(fields)[:-1]}, "layout": {layout.text if layout else "null"}}}'.encode())
 
 
 def decode_report(text: bytes) -> NodeReport:

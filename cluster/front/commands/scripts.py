@@ -18,7 +18,7 @@ from azimuth.cluster.front.native.core import NativeScript
 from azimuth.cluster.front.protocol import lua
 from azimuth.cluster.front.protocol.command_table import CommandSpec, CommandTable
 from azimuth.cluster.front.protocol.resp import Command, encode_bulk, encode_command, strict_integer
-from azimuth.cluster.front.rules.key_guard import TEXT_BYTES_MAX, guarded, slots_text
+from azimuth.cluster.front.rules.key_guard import TEXT_BYTES_MAX, guarded, slots_for_scripts
 
 KNOWN_MAX: Final = LOADED_MAX + EVALUATED_MAX  # so that one command can refer to the whole script cache
 _KEPT_MAX: Final = 256  # cached edited texts, for clients that send EVAL each time
@@ -64,6 +64,7 @@ class Scripts:
         self._place = place
         self._table = table
         self._slots = slots
+        self._encoded_slots: tuple[object, str] = None, _ALL_SLOTS  # the last result of `slots`, and its text
         self._plain = plain
         self._on_translated = on_translated
         self._edit_again = lru_cache(_KEPT_MAX)(self._edit)
@@ -118,7 +119,9 @@ class Scripts:
             args[digests] = [self._engines(digest, slots is not None) for digest in args[digests]]
         last_argument = b""
         if known and known.takes_slots and spec.name != "script":
-            ranges = _ALL_SLOTS if slots is None else slots_text(slots)
+            if slots is not self._encoded_slots[0]:
+                self._encoded_slots = slots, _ALL_SLOTS if slots is None else slots_for_scripts(slots)
+            ranges = self._encoded_slots[1]
             last_argument = b"%b%b %d %b" % (_SLOTS_MARK, theirs, mark, ranges.encode())
         if self._on_translated is not None and spec.name != "script" and args[1] != _NO_SCRIPT:
             ours, writes = (known.digest, b"no-writes" not in known.flags) if known else (theirs, True)

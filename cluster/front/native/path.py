@@ -37,7 +37,7 @@ from azimuth.cluster.front.native.core import (
 from azimuth.cluster.front.native.io import NativeIo
 from azimuth.cluster.front.protocol.command_table import CommandTable
 from azimuth.cluster.front.protocol.resp import encode_command
-from azimuth.cluster.shard.routing.slots import key_slot, ranges_of
+from azimuth.cluster.shard.routing.slots import bitmap_of, key_slot, ranges_of
 from azimuth.cluster.types import SLOT_COUNT, Offset, Slot, Subscribers
 
 HOLDS_SHARED_STATE = True
@@ -305,12 +305,8 @@ class NativePath:
 
     def own(self, ranges: Iterable[SlotRange], held: Iterable[Slot]) -> None:
         """Set the shard's slots: `ranges`. C serves all of them except those in `held`."""
-        owned = 0
-        for first, last in ranges:
-            owned |= (1 << last + 1) - (1 << first)
-        served = owned
-        for first, last in ranges_of(held):
-            served &= ~((1 << last + 1) - (1 << first))
+        owned = bitmap_of(ranges)
+        served = owned & ~bitmap_of(ranges_of(held))
         self.core.forget_scripts()  # edited scripts take the slots as an argument
         self.core.own(*(bits.to_bytes(SLOT_COUNT // 8, "little") for bits in (served, owned)))
 

@@ -27,9 +27,12 @@ from azimuth.cluster.front.rules import determinism, rule_table
 from azimuth.cluster.front.rules.rule import EntryPoint, Refusal
 from azimuth.cluster.lua_files import LuaTemplate, load_lua
 from azimuth.cluster.shard.publications import COPY
+from azimuth.cluster.shard.routing.slots import bitmap_of
 from azimuth.cluster.slot_moves.foreign_keys import LISTINGS
+from azimuth.cluster.types import SLOT_COUNT
 
 TEXT_BYTES_MAX: Final = 256 << 10  # analysis takes up to 0.1 s, in which the node sends no heartbeat
+RANGES_MAX: Final = 64  # a script searches them one by one
 _NAMES_MAX: Final = 8  # each costs a pass over the text; further ones are guarded the slower way
 _TEXT: Final = re.compile(lua.COMMENT_OR_STRING, re.DOTALL)
 _NO_FIELD: Final = rb"(?<![\w:])(?<![^.]\.)"
@@ -61,6 +64,11 @@ _WHILE_LOADING: Final = LuaTemplate(__file__, "lua/script/while_loading.lua")
 
 def slots_text(slots: Iterable[SlotRange]) -> str:
     return ",".join(f"{first}-{last}" for first, last in slots)
+
+
+def slots_for_scripts(slots: Collection[SlotRange]) -> str:
+    """Encode a shard's slots for `is_owned` in one_key.lua: as ranges, or as a bitmap if there are many."""
+    return slots_text(slots) if len(slots) <= RANGES_MAX else f"x{bitmap_of(slots):0{SLOT_COUNT // 4}x}"
 
 
 def guarded(text: bytes, table: CommandTable, *, library: bool = False, keys: bool = True) -> bytes:

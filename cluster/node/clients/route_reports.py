@@ -1,6 +1,6 @@
 """A node's replies to the polls of routers (front/commands/routes.py)."""
 
-from azimuth.cluster.front.commands.routes import NO_LAYOUT, Layout, NodeReport, layout_of
+from azimuth.cluster.front.commands.routes import NO_LAYOUT, NodeReport, layout_of
 from azimuth.cluster.front.protocol.command_table import CommandTable
 from azimuth.cluster.front.session.host import Authority
 from azimuth.cluster.node.context import NodeContext
@@ -14,7 +14,6 @@ class RouteReports:
         self._context = context
         self._authority = authority
         self._leases = leases
-        self._cached: tuple[object, object, Layout] | None = None  # with its topology and slot ownership
 
     def report(
         self,
@@ -28,7 +27,8 @@ class RouteReports:
         serves_in_c: bool,
         cursor_mark: int,
     ) -> NodeReport:
-        context, layout = self._context, self._layout()
+        context = self._context
+        layout = context.shard_map.cached("layout", lambda: layout_of(context.shard_map))
         real_zone = context.settings.real_zone
         return NodeReport(
             cluster_id=context.topology.cluster_id,
@@ -64,9 +64,3 @@ class RouteReports:
         """Grant a login lease if this node has the current users, and return its duration, or else 0."""
         is_current = not self._context.users.is_open and self._authority.is_confirmed(all_shards=True)
         return self._leases.grant_login_lease() if is_current else 0
-
-    def _layout(self) -> Layout:
-        shard_map, cached = self._context.shard_map, self._cached
-        if cached is None or cached[0] is not shard_map.topology or cached[1] is not shard_map.ownership:
-            cached = self._cached = shard_map.topology, shard_map.ownership, layout_of(shard_map)
-        return cached[2]

@@ -15,13 +15,16 @@ gossip. Rules:
 Left out: config epochs of slots. Clients see a shard's term as its config epoch.
 """
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
+from itertools import pairwise
+from typing import Any
 
 from azimuth.cluster.az.topology import NodeSpec, SlotRange, Topology
 from azimuth.cluster.shard.routing.health import KnownHealth
 from azimuth.cluster.shard.routing.slot_ownership import Ownership
-from azimuth.cluster.types import NodeId, ShardId, Slot, Subscribers, Term
+from azimuth.cluster.shard.routing.slots import slots_in
+from azimuth.cluster.types import SLOT_COUNT, NodeId, ShardId, Slot, Subscribers, Term
 
 KnownLeader = tuple[ShardId, Term, NodeId]
 
@@ -42,8 +45,8 @@ class ShardMap:
         self.on_slots_moved = Subscribers[[]]()
         self._known: dict[ShardId, _Known] = {}
         self.ownership = Ownership()  # merged from all sources; may be newer than the local log
-        # Cache for `slots_of`: the topology and ownership that it was computed from, and the ranges.
-        self._ranges: tuple[tuple[object, ...], dict[ShardId, list[SlotRange]]] | None = None
+        self._cache: dict[object, Any] = {}
+        self._cached_for = topology, self.ownership
 
     def learn(self, shard: ShardId, term: Term, leader: NodeId) -> bool:
         """Record that `leader` leads `shard` in `term`, and return whether the map changed. Invalid or
@@ -97,34 +100,42 @@ class ShardMap:
         since = self.ownership.since(slot) if self.ownership.runs else None
         return self.topology.shard_of_slot(slot).id if since is None else since.shard
 
-    def slots_of(self, shard: ShardId) -> list[SlotRange]:
-        """Return the slot ranges that `shard` currently owns, in ascending order. The list may be empty."""
-        if not self.ownership.runs:
-            try:
-                return sorted(self.topology.shard(shard).slots)
-            except KeyError:  # it is being added, or was removed
-                return []
-        rules = self.topology, self.ownership
-        if self._ranges is None or any(a is not b for a, b in zip(self._ranges[0], rules, strict=True)):
-            owned: dict[ShardId, list[SlotRange]] = {}
-            for slots, owner in self._owners():
-                mine = owned.setdefault(owner, [])
-                if mine and mine[-1].last + 1 == slots.first:
-                    mine[-1] = SlotRange(mine[-1].first, slots.last)
-                else:
-                    mine.append(slots)
-            self._ranges = rules, owned
-        return self._ranges[1].get(shard, [])
+    def cached[T](self, key: object, compute: Callable[[], T]) -> T:
+        """Return the result of `compute`, which runs once for each `key` until the slots or the topology
+        change. A shard can have thousands of ranges, so no command may loop over them each time."""
+        if self._cached_for[0] is not self.topology or self._cached_for[1] is not self.ownership:
+            self._cache, self._cached_for = {}, (self.topology, self.ownership)
+        if key not in self._cache:
+            self._cache[key] = compute()
+        result: T = self._cache[key]
+        return result
 
-    def _owners(self) -> Iterator[tuple[SlotRange, ShardId]]:
-        """Yield ranges that cover all slots in ascending order, each with its owner."""
-        first = 0
-        bounds = {slots.last + 1 for shard in self.topology.shards for slots in shard.slots}
-        for run in self.ownership.runs:
-            bounds |= {run.first, run.last + 1}
-        for following in sorted(bounds - {0}):
-            yield SlotRange(Slot(first), Slot(following - 1)), self.owner(Slot(first))
-            first = following
+    def slots_of(self, shard: ShardId) -> list[SlotRange]:
+        """Return the slot ranges that `shard` currently owns, in ascending order. The list may be empty, and
+        must not be changed."""
+        return self.cached("ranges", self._ranges_by_shard).get(shard, [])
+
+    def slot_set_of(self, shard: ShardId) -> frozenset[Slot]:
+        """Return the slots that `shard` currently owns."""
+        return self.cached(("slot set", shard), lambda: slots_in(self.slots_of(shard)))
+
+    def _ranges_by_shard(self) -> dict[ShardId, list[SlotRange]]:
+        shards, runs = self.topology.shards, self.ownership.runs
+        if not runs:
+            return {shard.id: sorted(shard.slots) for shard in shards}
+        configured = {slots.first: shard.id for shard in shards for slots in shard.slots}
+        moved: dict[int, ShardId | None] = {last + 1: None for _, last, _ in runs}
+        moved.update({first: since.shard for first, _, since in runs})
+        starts: list[tuple[int, ShardId]] = []  # the slots at which the owner changes
+        first_owner, new_owner = shards[0].id, None
+        for slot in sorted({*configured, *moved} - {SLOT_COUNT}):
+            first_owner, new_owner = configured.get(Slot(slot), first_owner), moved.get(slot, new_owner)
+            if not starts or starts[-1][1] != (new_owner or first_owner):
+                starts.append((slot, new_owner or first_owner))
+        owned: dict[ShardId, list[SlotRange]] = {}
+        for (first, owner), (following, _) in pairwise([*starts, (SLOT_COUNT, first_owner)]):
+            owned.setdefault(owner, []).append(SlotRange(Slot(first), Slot(following - 1)))
+        return owned
 
     def learn_slots(self, ownership: Ownership) -> bool:
         """Merge a committed record of moved slots, and return whether the map changed."""

@@ -23,7 +23,8 @@ from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from enum import IntEnum, StrEnum
-from itertools import pairwise
+from functools import lru_cache
+from itertools import filterfalse, pairwise
 from typing import Any, Final, NamedTuple, cast
 
 import msgpack
@@ -44,6 +45,9 @@ class Since(NamedTuple):
 
     epoch: int
     shard: ShardId
+
+
+_ANY: Final = Since(0, ShardId(""))  # for ranges of which only the bounds matter
 
 
 class MoveId(NamedTuple):
@@ -76,26 +80,27 @@ class Change(NamedTuple):
 
 
 class Ownership:
-    """An immutable map from each slot that has ever moved to its owner. It is stored as ranges of slots, and
-    stays small because slots move in ranges."""
+    """An immutable map from each slot that has ever moved to its owner. It is stored as ranges of slots.
+    There can be thousands, so equal maps share one object where possible, and so do their encodings."""
 
-    __slots__ = ("_data", "_firsts", "runs")
+    __slots__ = ("_data", "_digest", "_firsts", "runs")
 
     def __init__(self, runs: Iterable[Run] = ()) -> None:
         """Create the map from `runs`, ranges of slots that must be ascending and must not overlap. Adjacent
         ranges with the same owner and epoch are merged."""
         joined: list[Run] = []
         for run in runs:
-            if joined and joined[-1].last + 1 == run.first and joined[-1].since == run.since:
+            if joined and joined[-1].since == run.since and joined[-1].last + 1 == run.first:
                 joined[-1] = joined[-1]._replace(last=run.last)
             else:
                 joined.append(run)
         self.runs = tuple(joined)
         self._firsts = [run.first for run in joined]
         self._data: bytes | None = None
+        self._digest = 0
 
     def __eq__(self, other: object) -> bool:
-        return isinstance(other, Ownership) and self.runs == other.runs
+        return self is other or (isinstance(other, Ownership) and self.runs == other.runs)
 
     def __hash__(self) -> int:
         return self.digest
@@ -110,19 +115,23 @@ class Ownership:
 
         A slot counts as changed if it is missing from `before` or has a lower epoch there.
         """
-        if self.runs == before.runs:
-            return []
-        return [
-            Change(first, last, here, there)
-            for first, last, here, there in _compared(self.runs, before.runs)
-            if here is not None and (there is None or here > there)
-        ]
+        return [Change(*change) for change in self._newer_than(before)]
+
+    def _newer_than(self, before: Ownership) -> Iterator[tuple[Slot, Slot, Since, Since | None]]:
+        if self is before or not (ours := list(filterfalse(set(before.runs).__contains__, self.runs))):
+            return
+        theirs = list(filterfalse(set(self.runs).__contains__, before.runs))
+        for first, last, here, there in _compared(ours, theirs):
+            if here is not None and (there is None or here > there):
+                yield first, last, here, there
 
     def merged(self, other: Ownership) -> Ownership:
         """Merge both maps, keeping the highest epoch of each slot. Returns `self` if `other` has nothing
         newer."""
-        if not other.news(self):
+        if not any(other._newer_than(self)):
             return self
+        if not any(self._newer_than(other)):
+            return other
         newest = (
             (first, last, max(since for since in (ours, theirs) if since is not None))
             for first, last, ours, theirs in _compared(self.runs, other.runs)
@@ -133,7 +142,7 @@ class Ownership:
     def given(self, slots: Iterable[Slot], to: ShardId) -> Ownership:
         """Return a copy of this ownership map in which shard `to` owns `slots`. The epoch of each of those
         slots is incremented."""
-        wanted = [Run(first, last, Since(1, to)) for first, last in ranges_of(slots)]
+        wanted = [Run(first, last, _ANY) for first, last in ranges_of(slots)]
         runs = (
             Run(first, last, Since(1 if since is None else since.epoch + 1, to))
             for first, last, is_wanted, since in _compared(wanted, self.runs)
@@ -149,11 +158,9 @@ class Ownership:
         """Return a copy of this ownership map that says nothing about `slots`."""
         if not slots:
             return self
-        return Ownership(
-            Run(*kept, since)
-            for first, last, since in self.runs
-            for kept in ranges_of(slot for slot in range(first, last + 1) if slot not in slots)
-        )
+        unwanted = [Run(first, last, _ANY) for first, last in ranges_of(slots)]
+        pieces = _compared(self.runs, unwanted)
+        return Ownership(Run(first, last, since) for first, last, since, drop in pieces if since and not drop)
 
     def encode(self) -> bytes:
         if self._data is None:
@@ -163,38 +170,46 @@ class Ownership:
     @property
     def digest(self) -> int:
         """A checksum with which nodes detect that their maps differ; 0 if no slot has ever moved."""
-        return zlib.crc32(self.encode()) if self.runs else 0
+        if self.runs and not self._digest:
+            self._digest = zlib.crc32(self.encode())
+        return self._digest
 
 
 def _compared(a: Sequence[Run], b: Sequence[Run]) -> Iterator[tuple[Slot, Slot, Since | None, Since | None]]:
     """Align two lists of slot ownership ranges, so that they can be compared. Yields `(first slot, last slot,
     owner in a, owner in b)` for each range in which neither owner changes."""
-    bounds = sorted({bound for run in (*a, *b) for bound in (run.first, run.last + 1)})
-    at_a = at_b = 0
-    for first, following in pairwise(bounds):
-        while at_a < len(a) and a[at_a].last < first:
-            at_a += 1
-        while at_b < len(b) and b[at_b].last < first:
-            at_b += 1
-        in_a = a[at_a].since if at_a < len(a) and a[at_a].first <= first else None
-        in_b = b[at_b].since if at_b < len(b) and b[at_b].first <= first else None
+    from_a, from_b = _owners_by_bound(a), _owners_by_bound(b)
+    in_a = in_b = None
+    for first, following in pairwise(sorted(from_a | from_b)):
+        in_a, in_b = from_a.get(first, in_a), from_b.get(first, in_b)
         yield Slot(first), Slot(following - 1), in_a, in_b
+
+
+def _owners_by_bound(runs: Sequence[Run]) -> dict[int, Since | None]:
+    """Return each slot at which a range begins or has ended, with the owner from there on."""
+    owners: dict[int, Since | None] = {last + 1: None for _, last, _ in runs}
+    owners.update({first: since for first, _, since in runs})
+    return owners
 
 
 NOTHING_MOVED: Final = Ownership()
 
 
+@lru_cache(4)  # a node receives the same map in several log entries, and from many peers
 def decode_ownership(data: bytes) -> Ownership:
     """Decode and validate an ownership map from an untrusted sender. Raises ValueError if it is malformed."""
     try:
         runs: list[Run] = []
+        owners: dict[tuple[int, str], Since] = {}
         following = 0
         for first, last, epoch, shard in msgpack.unpackb(data):
             if not (
                 following <= first <= last < SLOT_COUNT and epoch > 0 and isinstance(shard, str) and shard
             ):
                 raise ValueError("a slot or an epoch out of range")
-            runs.append(Run(Slot(first), Slot(last), Since(int(epoch), ShardId(shard))))
+            if (since := owners.get((epoch, shard))) is None:
+                since = owners[epoch, shard] = Since(int(epoch), ShardId(shard))
+            runs.append(Run(first, last, since))
             following = last + 1
     except (ValueError, TypeError, msgpack.UnpackException) as error:
         raise ValueError(f"not a record of moved slots: {error}") from None

@@ -24,6 +24,7 @@ _crc = binascii.crc_hqx
 
 __all__ = [
     "SlotRange",
+    "bitmap_of",
     "check_coverage",
     "even_slot_ranges",
     "key_slot",
@@ -83,6 +84,14 @@ def slots_in(ranges: Sequence[tuple[int, int]]) -> frozenset[Slot]:
     if not all(0 <= first <= last < SLOT_COUNT for first, last in ranges):
         raise ValueError("a slot out of range")
     return cast("frozenset[Slot]", frozenset().union(*(range(first, last + 1) for first, last in ranges)))
+
+
+def bitmap_of(ranges: Iterable[tuple[int, int]]) -> int:
+    """Return a number in which bit n is set if slot n is in one of `ranges`."""
+    digits = bytearray(b"0" * SLOT_COUNT)
+    for first, last in ranges:
+        digits[first : last + 1] = b"1" * (last + 1 - first)
+    return int(digits[::-1], 2)
 
 
 def ranges_of(slots: Iterable[int]) -> list[SlotRange]:

@@ -15,7 +15,7 @@ from azimuth.cluster.front.commands.scripts import Scripts
 from azimuth.cluster.front.protocol import lua
 from azimuth.cluster.front.protocol.command_table import CommandTable
 from azimuth.cluster.front.protocol.resp import CommandParser, encode_bulk, encode_command
-from azimuth.cluster.front.rules.key_guard import TEXT_BYTES_MAX, guarded
+from azimuth.cluster.front.rules.key_guard import TEXT_BYTES_MAX, guarded, slots_for_scripts
 from azimuth.cluster.shard.routing.slots import SlotRange, key_slot, parse_slot_range
 from azimuth.cluster.slot_moves.foreign_keys import NO_FOREIGN_SLOTS, acl_rules_for
 from tests.support.stock_engine import StockEngine, redis_binary, stock_engine, valkey_binary
@@ -337,3 +337,16 @@ def test_script_cannot_spell_publish_like_a_relayed_message(ours: Server, name: 
         assert ours("EVAL", f"return redis.call({name}, 'c', 'm')", "0", "PUBLIsH") == b":0\r\n"
         monitor.send(b"QUIT\r\n")
         assert b'lua] "PUBLISH" "c" "m"' in monitor.receive_all()
+
+
+@pytest.mark.parametrize("in_library", [False, True])
+def test_many_slot_ranges_are_passed_as_a_bitmap(in_library: bool) -> None:
+    ranges = [SlotRange(slot, slot) for slot in range(0, 16384, 3)]
+    place = lua.place_text({"slots": "", "slot_bitmap": slots_for_scripts(ranges)})
+    with stock_engine(valkey_binary(), f"--{lua.PLACE_SETTING}", place) as engine:
+        server = Server(engine, ",".join(map(str, ranges)))
+        server.load(GET)
+        for key in ("", "39296", *"abcdefghijklmnop"):  # the first two have the first and the last slot
+            reply = server("FCALL", "f", "0", key) if in_library else server("EVAL", GET, "0", key)
+            assert reply.startswith(b"$-1" if key_slot(key.encode()) % 3 == 0 else NON_LOCAL), key
+    assert len(slots_for_scripts(ranges)) == 1 + 16384 // 4

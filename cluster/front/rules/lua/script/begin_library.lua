@@ -7,7 +7,8 @@ function ask()
   local text = redis.call(command, 'server')
   if type(text) == 'table' then text = text.verbatim_string.string end
   local at = text:find(';slots=', 1, true)
-  local told = at and text:match('=([%d,-]*)', at)
+  local bitmap_at = text:find(';slot_bitmap=x', 1, true)
+  local told = bitmap_at and text:match('=(x%x+)', bitmap_at) or at and text:match('=([%d,-]*)', at)
     or text:find('tcp_port:0', 1, true) and not text:find('valkey_version:', 1, true) and '?'
   return told or '0-16383', told and text:match(':(%x+)', text:find('run_id:', 1, true)) or nil
 end
