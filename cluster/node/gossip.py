@@ -153,7 +153,7 @@ class Gossiping(Part):
 
     def send_to_all(self) -> None:
         """Send this node's gossip to all peers. The nodes of another shard get the same message, which is
-        built only once."""
+        built only once. It has no digest of the settings, because all of them might reply to that."""
         context = self._context
         built: dict[ShardId, Gossip] = {}
         for peer in context.peers:
@@ -162,7 +162,9 @@ class Gossiping(Part):
                 self.send(peer)
                 continue
             if shard not in built:
-                built[shard] = self._build(peer, 0, self._periodic_side_messages(peer))
+                bodies = self._periodic_side_messages(peer)
+                del bodies[Tag.SETTINGS]
+                built[shard] = self._build(peer, 0, bodies)
             context.host.send(peer, built[shard])
 
     def _send_to_members(self) -> None:

@@ -8,7 +8,8 @@ Rules:
 3. CONFIG SET and edits of a file take effect on their node at once, and are then sent to all nodes. An edit
    needs no majority. CONFIG SET needs a primary's confirmation first, and its reply waits for the commit
    (authority.py).
-4. Gossip carries a digest of the record. Two nodes with different digests exchange their records.
+4. Gossip carries a digest of the record. A node that has another digest replies with the ids of its changes,
+   and both then send only the changes that the other lacks.
 5. A node saves its record beside its snapshots, in the same queue of file operations. The record is thus on
    disk before any snapshot that covers its entries, and a leader sends it ahead of a snapshot.
 """
@@ -24,6 +25,7 @@ from azimuth.cluster.node.context import NodeContext
 from azimuth.cluster.node.host import SnapshotSetup
 from azimuth.cluster.node.part import Part
 from azimuth.cluster.raft.messages import Entry, EntryKind
+from azimuth.cluster.shard.routing.members import shard_of
 from azimuth.cluster.shard.settings import (
     STORAGE_FORMAT,
     Changes,
@@ -37,6 +39,8 @@ from azimuth.cluster.types import Index, NodeId, Term
 from azimuth.cluster.wal.format import Directory
 
 SAVE_RETRY_US: Final = 500_000
+# Between two comparisons that a node begins with other shards. While a change spreads, most digests differ.
+COMPARISON_INTERVAL_US: Final = 100_000
 
 
 class SettingsConflict(AzimuthError):
@@ -57,9 +61,10 @@ class _Update(NamedTuple):
     """The part of a gossip message that is about settings."""
 
     digest: bytes
-    is_current: bool
+    is_current: bool  # the sender is current, and `record`, if any, has all that the receiver lacks
     wants_reply: bool
-    record: bytes  # empty unless the receiver may lack changes
+    record: bytes  # the changes that the receiver may lack, or empty
+    change_ids: list[int] | None = None  # all that the sender has, if it asks for the others
 
 
 class ClusterSettings(Part):
@@ -88,6 +93,7 @@ class ClusterSettings(Part):
         self._appended = (Term(0), b"")  # the term and the record's digest at the last check of the log
         self._proposal: Proposal | None = None
         self._is_current = False
+        self._next_comparison_us = 0
 
     @property
     def record(self) -> SettingsRecord:
@@ -132,7 +138,7 @@ class ClusterSettings(Part):
         record = self.record.successors(changes, self._context.wall_ms())
         self._own_changes = self.uncommitted.merged(record)
         self.merge(record)
-        self._send_to_all()
+        self._send_to_all(record)
 
     def read_file(self, values: Values, holds: Callable[[str], bool], edited_ms: int | None) -> None:
         """Turn the edits of a configuration file into changes.
@@ -144,7 +150,7 @@ class ClusterSettings(Part):
         at_ms = now_ms if edited_ms is None else min(edited_ms, now_ms)
         self._use(self._local.after_reading(values, holds, at_ms, at_startup=edited_ms is None))
         if edited_ms is not None and self.record is not before:
-            self._send_to_all()
+            self._send_to_all(self.record.newer_than(before))
 
     @property
     def accepts_changes(self) -> bool:
@@ -182,7 +188,7 @@ class ClusterSettings(Part):
         proposal = self._proposal
         if proposal is not None and (proposal.index, proposal.term) == (entry.index, entry.term):
             proposal.is_committed = True
-            self._send_to_all()
+            self._send_to_all(changes)
 
     def _can_append(self) -> bool:
         context, raft = self._context, self._context.raft
@@ -205,27 +211,52 @@ class ClusterSettings(Part):
 
     # -- gossip ----------------------------------------------------------------------------------------------
 
-    def update(self, *, with_record: bool = False, wants_reply: bool = False) -> bytes:
-        """Encode the part of a gossip message that is about settings."""
-        record = self.record.encode() if with_record else b""
-        packed: bytes = msgpack.packb(_Update(self.record.digest, self._is_current, wants_reply, record))
+    def update(
+        self, lacked: SettingsRecord | None = None, *, with_ids: bool = False, wants_reply: bool = False
+    ) -> bytes:
+        """Encode the part of a gossip message that is about settings. `lacked` must have all changes that the
+        receiver lacks. `with_ids` asks for those that this node lacks."""
+        record, ids = b"" if lacked is None else lacked.encode(), self.record.change_ids if with_ids else None
+        update = _Update(self.record.digest, self._is_current, wants_reply, record)
+        packed: bytes = msgpack.packb(update if ids is None else update._replace(change_ids=list(ids)))
         return packed
 
     def on_update(self, sender: NodeId, data: bytes) -> None:
-        """Merge the settings in a peer's gossip, and reply with this node's record if the two differ."""
+        """Merge the settings in a peer's gossip, and reply if one of the two nodes lacks changes."""
         try:
             update = _Update(*msgpack.unpackb(data)[: len(_Update._fields)])
             changes = decode_record(update.record) if update.record else None
+            ids = None if update.change_ids is None else set(update.change_ids)
         except (ValueError, TypeError, KeyError, msgpack.UnpackException) as error:
             self._context.log.warning("settings_not_understood", peer=sender, reason=str(error))
             return
         if changes is not None:
             self.merge(changes)
+            if ids is None and changes.digest == update.digest:  # the sender's whole record
+                ids = set(changes.change_ids)
         differs = update.digest != self.record.digest
         if changes is not None or not differs:
             self._is_current |= update.is_current is True
-        if differs or update.wants_reply:
-            self._send(sender, self.update(with_record=True))
+        if not differs:
+            if update.wants_reply:
+                self._send(sender, self.update())
+        elif ids is not None:
+            lacks_some = update.change_ids is not None and not self.record.change_ids.keys() >= ids
+            self._send(sender, self.update(self.record.without(ids), with_ids=lacks_some))
+        elif update.wants_reply:
+            self._send(sender, self.update(self.record))
+        elif self._maybe_begin_comparison(sender):
+            self._send(sender, self.update(with_ids=True))
+
+    def _maybe_begin_comparison(self, peer: NodeId) -> bool:
+        """Return whether to send `peer` the ids of this node's changes, and note the time if so."""
+        now_us = self._context.host.now_us()
+        if shard_of(peer) == self._context.shard.id:
+            return True
+        if now_us < self._next_comparison_us:
+            return False
+        self._next_comparison_us = now_us + COMPARISON_INTERVAL_US
+        return True
 
     def ask_peers(self) -> None:
         """Ask the shard's members and the first shard's for their settings, to become current sooner than by
@@ -236,16 +267,17 @@ class ClusterSettings(Part):
 
     def ask(self, peers: Iterable[NodeId]) -> None:
         """Send gossip to `peers`, and ask for their gossip and settings in return."""
+        update = self.update(with_ids=True, wants_reply=True)
         for peer in peers:
-            self._send(peer, self.update(wants_reply=True))
+            self._send(peer, update)
 
     def send_record(self, peer: NodeId) -> None:
         """Send the settings to `peer`, unless there are none."""
         if self.record.changes:
-            self._send(peer, self.update(with_record=True))
+            self._send(peer, self.update(self.record))
 
-    def _send_to_all(self) -> None:
-        update = self.update(with_record=True)
+    def _send_to_all(self, changes: SettingsRecord) -> None:
+        update: bytes = msgpack.packb(_Update(self.record.digest, False, False, changes.encode()))
         for peer in self._context.peers:
             self._send(peer, update)
 

@@ -41,7 +41,7 @@ class ShardVersion(Part):
         if not (context.raft.is_leader and context.has_applied_entry_of_term()):
             return  # the log may hold a newer record
         value = str(self.lowest)
-        if settings.values.get(self._name) != value:  # `set` would send all settings to every node at once
+        if settings.values.get(self._name) != value:  # `set` would send a message to every node
             settings.merge(settings.record.successors({self._name: value}, context.wall_ms()))
 
     def _version_in(self, values: Values) -> int:

@@ -19,7 +19,7 @@ Rules:
 """
 
 import hashlib
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import Any, Final, NamedTuple
@@ -73,6 +73,16 @@ class SettingsRecord:
     @cached_property
     def digest(self) -> bytes:
         return _digest(self.encode())
+
+    @cached_property
+    def change_ids(self) -> Mapping[int, str]:
+        """The name of each change by a hash of that change, with which a peer can say what it has."""
+        return {_change_id(name, change): name for name, change in sorted(self.changes.items())}
+
+    def without(self, ids: Iterable[int]) -> SettingsRecord:
+        """Return the changes that are not among the `change_ids` `ids`."""
+        names = map(self.change_ids.__getitem__, self.change_ids.keys() - ids)
+        return SettingsRecord({name: self.changes[name] for name in sorted(names)})
 
     def version(self, name: str) -> int:
         return self.changes[name].version if name in self.changes else NO_VERSION
@@ -200,6 +210,10 @@ def decode_local(data: bytes, cluster_id: str) -> LocalSettings:
 
 def _digest(data: bytes) -> bytes:
     return hashlib.sha256(data).digest()[:16]
+
+
+def _change_id(name: str, change: Change) -> int:
+    return int.from_bytes(_digest(msgpack.packb([name, *change]))[:8])
 
 
 def _checksum(data: bytes) -> bytes:

@@ -1,5 +1,6 @@
 """Cluster-wide settings on whole nodes: commands, CONFIG SET and returning nodes."""
 
+import msgpack
 import pytest
 
 from azimuth.cluster.access.acl import Access, User
@@ -8,6 +9,7 @@ from azimuth.cluster.node.settings import Proposal, SettingsConflict
 from azimuth.cluster.raft.messages import EntryKind
 from azimuth.cluster.shard.envelope import Envelope, Tag
 from azimuth.cluster.shard.routing.gossip import Gossip
+from azimuth.cluster.shard.settings import decode_record
 from tests.support.node_world import Member, World, operator_settings, text_code
 
 pytestmark = pytest.mark.nightly
@@ -200,3 +202,43 @@ def test_user_whose_new_rules_the_engine_rejects_loses_the_old_ones_and_is_repor
     assert "user default" in problem and "command-of-a-newer-engine" in problem
     set_rules(3, "~* +get")
     assert (client.call("GET", "k"), leader.node.users.problems()) == (b"1", [])
+
+
+def record_sent_changes(world: World) -> list[tuple[str, str]]:
+    """Return a list that gets the receiver and the name of each change that gossip carries from now on."""
+    sent, deliver = [], world.deliver
+
+    def record_and_deliver(sender, to, message):
+        for tag, body in getattr(message, "envelopes", ()):
+            if tag == Tag.SETTINGS and (record := msgpack.unpackb(body)[3]):
+                sent.extend((to, name) for name in decode_record(record).changes)
+        deliver(sender, to, message)
+
+    world.deliver = record_and_deliver
+    return sent
+
+
+def test_gossip_carries_only_the_changes_that_a_peer_lacks() -> None:
+    world, leader = started(shards=3)
+    old = {f"old{number}": "1" for number in range(20)}
+    propose(leader, old)
+    world.run(5 * SECOND)
+    sent = record_sent_changes(world)
+    propose(leader, {"sent": "1"})
+    for shard in ("0002", "0003"):
+        settings = world.primary(shard).node.cluster_settings
+        settings.merge(settings.record.successors({shard: "1"}, 1))
+    wait_for_values(world, old | {"sent": "1", "0002": "1", "0003": "1"})
+    assert {name for _, name in sent} == {"sent", "0002", "0003"}
+
+
+def test_peer_that_sends_its_whole_record_gets_only_what_it_lacks() -> None:
+    """Release 0.7.0 replies in that way to another digest, and knows no ids of changes."""
+    world, leader = started()
+    settings, peer = leader.node.cluster_settings, next(it for it in world.members if it != leader.id)
+    settings.set({"both": "1"})
+    theirs = settings.record.merged(settings.record.successors({"theirs": "1"}, 1))
+    settings.set({"ours": "1"})
+    sent = record_sent_changes(world)
+    settings.on_update(peer, msgpack.packb([theirs.digest, True, False, theirs.encode()]))
+    assert sent == [(peer, "ours")] and settings.values["theirs"] == "1"
