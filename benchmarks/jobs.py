@@ -5,9 +5,9 @@
 The cluster is one shard of three nodes with default timeouts, and is created by importing KEYS strings of 16
 bytes. 10 million keys need about 5 GB of memory. Without a JOB, all run.
 
-Each job runs twice. The first run is alone, and gives its time and the peak memory of the nodes and their
-children. During the second, clients overwrite keys through a router. Their throughput is compared with that
-of the seconds before. A failover is a change of a primary's term during either run.
+Each job runs twice. The first run is alone, and gives its time, the CPU time of the command and the nodes,
+and the nodes' peak memory. During the second, clients overwrite keys through a router. Their throughput is
+compared with that of the seconds before. A failover is a change of a primary's term during either run.
 """
 
 import subprocess
@@ -16,12 +16,13 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from random import Random
 
+import psutil
 import redis
 
 from azimuth.cluster.control.local.launcher import Launcher
@@ -44,6 +45,16 @@ def seconds_of(work: Callable[[], object]) -> float:
     begin = time.monotonic()
     work()
     return time.monotonic() - begin
+
+
+def cpu_seconds(pids: list[int]) -> float:
+    """Return the CPU time of the processes `pids` with their descendants, and of our own ended commands."""
+    total_s = sum(psutil.Process().cpu_times()[2:4])
+    for parent in map(psutil.Process, pids):
+        for process in (parent, *parent.children(recursive=True)):
+            with suppress(psutil.NoSuchProcess):
+                total_s += sum(process.cpu_times()[:4])
+    return total_s
 
 
 def wait_until(condition: Callable[[], object], goal: str) -> None:
@@ -161,14 +172,16 @@ class Bench:
         """Run `job` alone and beside clients, and print a line that compares it with Valkey's job `stock`.
         `between` is not timed, and undoes what would keep the job from running again."""
         terms = self.terms()
-        with memory_samples([it.pid for it in Launcher(self.directory).running().values()]) as memory:
-            seconds = seconds_of(job)
+        nodes = [it.pid for it in Launcher(self.directory).running().values()]
+        with memory_samples(nodes) as memory:
+            cpu_before_s, seconds = cpu_seconds(nodes), seconds_of(job)
+            cpu_s = cpu_seconds(nodes) - cpu_before_s
         between()
         with Writers(self.router_port, self.keys) as writers:
             usual_rate, _ = writers.rate_during(partial(time.sleep, BASELINE_S))
             rate, loaded_s = writers.rate_during(job)
         print(
-            f"{self.describe(name, seconds, stock)}, memory {memory[0] / 1e6:,.0f} to "
+            f"{self.describe(name, seconds, stock)}, CPU {cpu_s:.1f} s, memory {memory[0] / 1e6:,.0f} to "
             f"{max(memory) / 1e6:,.0f} MB; with clients {loaded_s:.1f} s, at {rate / usual_rate:.0%} of "
             f"{usual_rate:,.0f} writes/s, longest wait {1000 * writers.longest_wait_s:.0f} ms, "
             f"{writers.errors} errors; {'no failover' if self.terms() == terms else 'FAILOVER'}",
