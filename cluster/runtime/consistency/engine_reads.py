@@ -71,7 +71,8 @@ def condensed(reply: object) -> Any:
     if isinstance(reply, bytes):
         return hashlib.sha256(reply).digest() if len(reply) > VERBATIM_BYTES_MAX else reply
     if isinstance(reply, list):
-        return list(map(condensed, reply))
+        is_short = set(map(type, reply)) == {bytes} and max(map(len, reply)) <= VERBATIM_BYTES_MAX
+        return reply if is_short else list(map(condensed, reply))
     return None if isinstance(reply, hiredis.ReplyError) else reply
 
 
@@ -95,7 +96,7 @@ class EngineReader:
             else:
                 replies.append(reply)
         # All replies are read first, because the next call would take the remaining ones for its own.
-        if any(
+        if hiredis.ReplyError in set(map(type, replies)) and any(
             isinstance(it, hiredis.ReplyError) and str(it).startswith(("BUSY ", "LOADING ")) for it in replies
         ):
             raise ReadFailed("its engine runs a long script or loads data")
