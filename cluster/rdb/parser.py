@@ -262,7 +262,7 @@ class Parser:
                     if not data.startswith(_ONE_PACKED_NODE, at):
                         break
                     at += len(_ONE_PACKED_NODE)
-                end = skip_string(data, at)
+                end = at + 1 + length if (length := data[at]) < 64 else skip_string(data, at)
                 if end > size or end - begin > bytes_max:
                     break
                 if number in checked and read_string_header(data, at)[0][1] >= PADDED_BYTES_MIN:

@@ -1,6 +1,7 @@
 """What an import refuses before it writes, and that a dry run gives the same verdict. No node is started."""
 
 import gzip
+import hashlib
 import io
 import tarfile
 from contextlib import nullcontext
@@ -17,7 +18,7 @@ from azimuth.cluster.backups.commands.imports import duplicates
 from azimuth.cluster.backups.commands.imports.convert import convert
 from azimuth.cluster.backups.commands.imports.engine import TargetEngine
 from azimuth.cluster.backups.commands.imports.inputs import InputFile
-from azimuth.cluster.backups.commands.imports.run import _check_memory, _load_each, import_files
+from azimuth.cluster.backups.commands.imports.run import _check_memory, _converted, _load_each, import_files
 from azimuth.cluster.backups.commands.imports.survey import Survey
 from azimuth.cluster.backups.commands.restore.indexes import IndexRestore, read_indexes
 from azimuth.cluster.backups.commands.restore.run import file_source
@@ -30,6 +31,7 @@ from azimuth.cluster.shard.routing.slots import key_slot
 from azimuth.cluster.system.valkey.binary import find_engine
 from azimuth.cluster.system.valkey.modules import find_modules
 from tests.backups.imports.sample_files import file_with_indexes
+from tests.backups.restore.seeding import seed
 from tests.backups.stock_server import LIBRARY, Valkey
 from tests.rdb import samples
 from tests.rdb.samples import AT_MS, MODULE_ITEMS, lengths, module_id, rdb_file, record, strings
@@ -339,3 +341,25 @@ def test_converted_file_loads_with_the_same_contents(kind, tmp_path):
         assert samples.in_database(target, 5).get("elsewhere") == b"5" and target.client.function_list()
     finally:
         target.close()
+
+
+@pytest.mark.parametrize(
+    ("data", "shards", "is_unchanged"),
+    [
+        (keys(b"a", b"b"), 1, True),
+        (keys(b"a", b"b"), 2, False),
+        (keys(b"a", b"b", version=9), 1, False),
+        (keys(b"a", b"b") + b"padding", 1, False),
+    ],
+    ids=["own format", "several shards", "old version", "bytes after the end"],
+)
+def test_only_a_file_in_the_format_of_the_only_shard_is_used_unchanged(tmp_path, data, shards, is_unchanged):
+    (path := tmp_path / "a.rdb").write_bytes(data)
+    engine = TargetEngine(find_engine(None), ())
+    survey = Survey(engine, plain=False, command_bytes_max=None)
+    survey.read([InputFile(path=path, label="a.rdb", size=len(data))], no_report)
+    with _converted(survey, engine, no_report, encrypts=False) as sources:
+        files = seed(Launcher(tmp_path / "new"), UpOptions(shards=shards), *sources)
+    assert sum(count for file in files for count, _ in file.counts.values()) == 2
+    assert (files[0].manifest.sha256 == hashlib.sha256(data).hexdigest()) == is_unchanged
+    assert files[0].manifest.has_digest != is_unchanged  # assembled files are compared with their source

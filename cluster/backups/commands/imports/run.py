@@ -191,7 +191,8 @@ def _converted(
                 file = DataFile(Path(directory, f"{number}.rdb"), keys)
                 convert(found, engine, file, scaled(report, before, total))
                 before += found.file.size
-            sources.append(file_source(file.path, file.keys, found.file.label))
+            source = file_source(file.path, file.keys, found.file.label)
+            sources.append(source._replace(has_own_format=found.has_own_format or found.needs_other_types))
         yield sources
 
 

@@ -13,7 +13,7 @@ from azimuth.cluster.engine.protocol import DATABASES
 from azimuth.cluster.errors import ConfigError, SnapshotInvalid, counted
 from azimuth.cluster.front.protocol.lua import as_written
 from azimuth.cluster.rdb.buffer import RUN_BYTES
-from azimuth.cluster.rdb.encoding import quoted
+from azimuth.cluster.rdb.encoding import COMMON_VERSION, VALKEY_VERSION, quoted
 from azimuth.cluster.rdb.large_values import VALUE_BYTES_MAX
 from azimuth.cluster.rdb.parser import Aux, LargeRecord, Library, ModuleData, Records, Refused, split_record
 from azimuth.cluster.rdb.values import Edit, Type
@@ -51,6 +51,7 @@ class FileSurvey:
     needs_other_types: bool = False
     needs_edits: bool = False  # see rdb/file_conversion.py
     has_expiring_fields: bool = False
+    has_own_format: bool = False  # its version is one that the engine writes, and nothing follows its end
 
     @property
     def needs_conversion(self) -> bool:
@@ -114,6 +115,9 @@ class Survey:
         self._check_databases(found)
         found.needs_other_types = self._engine.needs_other_types(parser)
         found.has_expiring_fields = parser.has_expiring_fields
+        found.has_own_format = (
+            parser.version in (COMMON_VERSION, VALKEY_VERSION) and parser.position == file.size
+        )
         if found.needs_other_types:
             self.warnings += [f"{file.label}: not imported: {what}" for what in parser.omissions]
         self.files.append(found)

@@ -4,7 +4,8 @@ A new cluster starts from these files (`seed`): all members of a shard get the s
 is committed by construction, and they load it as after any restart. A running cluster receives them through
 its log (bulk_load.py).
 
-1. A source file that has exactly the slots of a new shard is used as it is.
+1. A source file that has exactly the slots of a new shard is used as it is. So is the only file of an import
+   into one shard, if it has the engine's format. It is loaded, but has no digest to compare.
 2. Any other file is split into records (rdb_records.py), which are assembled into one file per shard. If the
    parser cannot do that, an engine dumps every key instead: a DUMP payload is a record without its key and
    expiry.
@@ -27,7 +28,7 @@ import os
 import struct
 import threading
 import time
-from collections import Counter, defaultdict
+from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import FIRST_EXCEPTION, CancelledError, ThreadPoolExecutor, wait
 from contextlib import AbstractContextManager, ExitStack, closing
@@ -97,6 +98,7 @@ class Source(NamedTuple):
     manifest: Snapshot | None = None
     incomplete: str = ""  # why the backup's data are incomplete
     supplies_functions: bool = True
+    has_own_format: bool = False  # a file without a manifest that a node can use unchanged
 
 
 def backup_sources(label: str, sources: Sequence[Source]) -> list[Source]:
@@ -244,6 +246,8 @@ class Seeding:
                 jobs.append(partial(self._take, source, same))
                 left.remove(same)
                 taken[same] = number
+            elif source.has_own_format and len(sources) == len(left) == 1:
+                jobs.append(partial(self._take_import, source, left.pop()))
             else:
                 jobs.append(partial(self._split, source, number))
         self._run_parallel("reading the data", jobs, report)
@@ -316,6 +320,15 @@ class Seeding:
         if sha256.hexdigest() != manifest.sha256:
             raise RestoreFailed(f"{source.label}: it changed while it was read")
         check_digest(source.label, manifest, made.digest)
+
+    def _take_import(self, source: Source, shard: ShardId, report: Report) -> None:
+        """Copy the only file of an import unchanged to become the data file of the only `shard`."""
+        with source.open(_part(report, 0, 10)) as file:
+            made = self._seed(shard, file.pieces(), source.label, report, NO_DIGEST)
+            deque(checked_pieces(made.file, made.manifest.crc32c), maxlen=0)
+        if made.manifest.size != source.size:
+            raise RestoreFailed(f"{source.label}: it changed while it was read")
+        self.functions |= self._functions_of[shard]
 
     def _trusts_digest(self, source: Source) -> bool:
         manifest = source.manifest
