@@ -131,7 +131,7 @@ def create(name: str | None, automatic: bool, directory: Path, store: str | None
 def _warn_if_not_loaded(made: SnapshotSet) -> None:
     if shards := made.shards_without_digest:
         click.echo(
-            f"azimuth: warning: no memory for a second copy of shard {', '.join(shards)}. The structure and "
+            f"azimuth: warning: too little memory to load shard {', '.join(shards)}. The structure and "
             "checksums of the data were verified, but the data were not loaded and have no digest. To load "
             f"them, run `azimuth snapshot verify {made.name}` on a machine with enough memory",
             err=True,

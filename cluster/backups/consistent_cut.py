@@ -174,16 +174,16 @@ class ConsistentCuts(Part):
         if (saved := self._saved.pop(cut, None)) is not None:
             saved.finish(None, "the snapshot was discarded")
 
-    def take(self, cut: int, on_done: OnSnapshot, *, needs_digest: bool) -> None:
+    def take(self, cut: int, on_done: OnSnapshot) -> None:
         """Request the snapshot that was saved for `cut`, like `ShardSnapshots.take`."""
         if (saved := self._saved.get(cut)) is None:
             on_done(None, "it no longer has the snapshot that it had begun")
         elif saved.failure:
             on_done(None, saved.failure)
         elif saved.snapshot is None:
-            saved.waiters.append(partial(self.take, cut, on_done, needs_digest=needs_digest))
-        elif needs_digest and not saved.snapshot.has_digest:
-            saved.snapshots.add_digest(saved.snapshot, on_done)
+            saved.waiters.append(partial(self.take, cut, on_done))
+        elif saved.snapshots.kept_as(saved.snapshot.name) is None:
+            on_done(None, "the snapshot was deleted for lack of disk space, or was damaged")
         else:
             saved.snapshots.hold(saved.snapshot)
             on_done(saved.snapshot, "")

@@ -11,6 +11,7 @@
     payload.py    the payloads of DUMP and RESTORE
     engine_format.py  the probe that finds out which format an engine reads
     file_conversion.py  a whole file with its listpacks in another form, and otherwise unchanged
+    file_parts.py  a whole file as several small ones
     bloom.py      the Bloom filters that are refused
     module_data.py  the records that modules keep outside of keys
 

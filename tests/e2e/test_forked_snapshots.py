@@ -129,11 +129,11 @@ def test_user_snapshot_is_forked_when_the_second_engine_runs_out_of_memory(tmp_p
         with cluster.node_client(cluster.primary()) as client:
             for number in range(8):
                 cluster.try_until_acked(client, "SETRANGE", f"large:{number}", 16 << 20, "x")
-        assert azimuth_json(cluster, "snapshot", "create", "s")["shards_without_digest"] == ["0001"]
+        assert azimuth_json(cluster, "snapshot", "create", "s")["shards_without_digest"] == []
         (failure,) = [event for node in NODES for event in cluster.events(node, "snapshot_failed")]
         assert "ran out of memory" in failure["reason"]
         (shard,) = azimuth_json(cluster, "snapshot", "verify", "s")["shards"]
-        assert shard["keys"] == 8 and not shard["digest_compared"]
+        assert shard["keys"] == 8 and shard["digest_compared"]
 
 
 def test_user_snapshot_lacks_the_extra_key_of_a_replica_that_is_known_to_differ(tmp_path):

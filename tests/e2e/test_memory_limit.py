@@ -10,7 +10,7 @@ from azimuth.cluster.control.local.up import down
 from azimuth.cluster.system.config import SnapshotSettings
 from tests.e2e.small_logs import NODES, SmallLogs
 from tests.support.cgroups import memory_cgroups, oom_kills, parent_cgroup, start_in_cgroup
-from tests.support.programs import azimuth_json, run_azimuth
+from tests.support.programs import azimuth_json
 
 pytestmark = [
     pytest.mark.e2e,
@@ -62,10 +62,9 @@ def test_full_shard_under_load_keeps_taking_snapshots_and_no_process_is_killed(c
                 assert client.info("replication")["master_repl_offset"] < offset + 20 * maxmemory
                 for _ in range(20):
                     write(client, chance.sample(range(keys), BATCH), chance.randbytes(VALUE_BYTES))
-        created = run_azimuth(cluster, "snapshot", "create", "full")
-        assert created.returncode == 0 and "not loaded and have no digest" in created.stderr
+        assert azimuth_json(cluster, "snapshot", "create", "full")["shards_without_digest"] == []
         (verified,) = azimuth_json(cluster, "snapshot", "verify", "full")["shards"]
-        assert (verified["keys"], verified["digest_compared"]) == (keys, False)
+        assert (verified["keys"], verified["digest_compared"]) == (keys, True)
         assert verified["digest"] == cluster.digest()
         assert [oom_kills(cgroup) for cgroup in cgroups.values()] == [0, 0, 0]
         assert [cluster.counters(node)["engine_deaths"] for node in NODES] == [0, 0, 0]

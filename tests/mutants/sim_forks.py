@@ -73,14 +73,6 @@ MUTANTS = (
         not_swept="it costs time and no promise",
     ),
     Mutant(
-        why="a user snapshot gets a forked file without a digest",
-        file="cluster/shard/snapshot/manager.py",
-        old="(newest.has_digest or not needs_digest)",
-        new="True",
-        test=regression(44),
-        not_swept="runs take no user snapshots",
-    ),
-    Mutant(
         why="a journal-only node never asks for a copy",
         file="cluster/shard/snapshot/manager.py",
         old="            elif is_journal or (",

@@ -80,10 +80,10 @@ class Cluster:
         assert self.go(20 * SECOND, lambda: self.job.is_done)
         return self.failure
 
-    def saved(self, saver, needs_digest=False):
+    def saved(self, saver):
         """Return the result of a request for the last cut's snapshot."""
         results = []
-        saver.node.inner.cuts.take(self.cut.id, lambda *it: results.append(it), needs_digest=needs_digest)
+        saver.node.inner.cuts.take(self.cut.id, lambda *it: results.append(it))
         assert self.go(5 * SECOND, lambda: bool(results))
         return results[0]
 
@@ -107,10 +107,9 @@ def test_snapshots_have_the_states_of_one_instant_although_they_are_fetched_late
     before = cluster.replies()
     cluster.go(100 * MS)
     assert all(now > then + 5 for now, then in zip(cluster.replies(), before, strict=True))
-    snapshots = [cluster.saved(saver, needs_digest=True)[0] for saver in cluster.savers]
+    snapshots = [cluster.saved(saver)[0] for saver in cluster.savers]
     assert [state_of(it) for it in snapshots] == list(cluster.cut.states.values())
     assert tuple(it.offset for it in snapshots) in cluster.seen
-    assert all(it.has_digest for it in snapshots)
     assert cluster.sim.violations == []
 
 

@@ -13,6 +13,7 @@
     automatic.py       takes the daily snapshot and deletes expired ones; daily.py runs it for a node
     excluded_keys.py   removes test keys and the keys of other shards' slots from a new snapshot
     scratch_engine.py  a short-lived engine that loads one data file for inspection
+    file_digest.py     computes the digest of a data file in parts, for a node
     verify.py          verifies a snapshot without a cluster
     needed_modules.py  finds the engine modules that a snapshot needs
     export_format.py   converts an exported file for the server that will load it

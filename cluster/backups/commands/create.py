@@ -1,8 +1,8 @@
 """Takes a snapshot of a running cluster and writes it to a store (`azimuth snapshot create`).
 
 All shards begin their snapshots at one consistent cut (consistent_cut.py), preferably on replicas. The files
-are then fetched one at a time (the Admin service's `Snapshot`), because a node runs a second engine to
-compute a file's digest. A node without memory for that engine sends a file without a digest. If a node fails,
+are then fetched one at a time (the Admin service's `Snapshot`), and a node loads its file in further
+engines to compute its digest. A node without memory for them sends a file without a digest. If a node fails,
 all shards begin again at a new cut.
 
 A single shard needs no cut, and nodes before `CUT_VERSION` cannot take one. Each shard is then asked for a

@@ -108,9 +108,13 @@ class Scratch:
         It includes keys and hash fields that have expired since the file was written (see
         `ValkeyEngine.ask_last_digest`).
         """
+        return combined(*self.digests())
+
+    def digests(self) -> tuple[str, bytes]:
+        """Return the two halves of `digest`: the engine's own, and that of the modules' values."""
         with self._importer() as importer:
             _, of_modules, _ = _checked(ask_raw(importer, digest_commands(as_saved=False)))
-            return combined(importer.execute_command("DEBUG", "DIGEST").decode(), of_modules)
+            return importer.execute_command("DEBUG", "DIGEST").decode(), of_modules
 
     def digest_of_dumps(self, digest: str) -> str:
         """Convert the loaded file's `digest` to that of a file made from its keys' DUMP payloads. The two
@@ -281,9 +285,9 @@ def loaded(
     `converts`, a file that it refuses is tried again with its listpacks in the form that the engine reads.
     """
     with ExitStack() as engine:
-        start = partial(_loaded, binary, rdb, label, report, modules)
+        start = partial(loaded_as_is, binary, label=label, report=report, modules=modules)
         try:
-            scratch = engine.enter_context(start(None))
+            scratch = engine.enter_context(start(rdb.path if rdb.keys is None else rdb.pieces()))
         except SnapshotInvalid:
             if not converts or not _needs_conversion(rdb, form := probe_format(binary).form):
                 raise
@@ -298,25 +302,18 @@ def _needs_conversion(rdb: DataFile, form: ListpackForm) -> bool:
 
 
 @contextmanager
-def _loaded(
-    binary: Path,
-    rdb: DataFile,
-    label: str,
-    report: Report,
-    modules: Sequence[ModuleFile],
-    pieces: Iterable[bytes] | None,
+def loaded_as_is(
+    binary: Path, rdb: Path | Iterable[bytes], label: str, report: Report, modules: Sequence[ModuleFile]
 ) -> Iterator[Scratch]:
-    """Do the work of `loaded`. The engine gets `pieces` in place of the file, if they are given."""
-    if pieces is None and rdb.keys is not None:
-        pieces = rdb.pieces()
+    """Do the work of `loaded` without any conversion. `rdb` is an unencrypted file, or its pieces."""
     with tempfile.TemporaryDirectory(prefix="azimuth-load-") as name:
         directory = Path(name)
         socket_path = directory / "engine.sock"
         if len(os.fsencode(socket_path)) > SOCKET_PATH_BYTES_MAX:
             raise EngineError(f"the temporary directory {directory.parent} has too long a name: set TMPDIR")
         file = directory / "data.rdb"
-        if pieces is None:
-            file.symlink_to(rdb.path.absolute())
+        if isinstance(rdb, Path):
+            file.symlink_to(rdb.absolute())
         else:
             os.mkfifo(file, 0o600)
         log = directory / "engine.log"
@@ -328,8 +325,8 @@ def _loaded(
                 stderr=output,
             )
         try:
-            if pieces is not None:
-                threading.Thread(target=_stream_to_engine, args=(pieces, file, process), daemon=True).start()
+            if not isinstance(rdb, Path):
+                threading.Thread(target=_stream_to_engine, args=(rdb, file, process), daemon=True).start()
             scratch = Scratch(socket_path)
             _wait_loaded(process, scratch, log, label, report)
             yield scratch

@@ -4,9 +4,11 @@ import asyncio
 import os
 import time
 from collections.abc import Callable
+from contextlib import closing
+from dataclasses import replace
 from pathlib import Path
 
-from azimuth.cluster.engine.forks import EngineForks
+from azimuth.cluster.engine.forks import CheckIncomplete, EngineForks
 from azimuth.cluster.engine.protocol import REJECTED, EngineEvents
 from azimuth.cluster.errors import SnapshotInvalid
 from azimuth.cluster.node import Node
@@ -15,19 +17,21 @@ from azimuth.cluster.node.data_directory.startup import finish_recovery, mark_lo
 from azimuth.cluster.raft.storage import SnapshotMark
 from azimuth.cluster.runtime.process_setup import JsonLog
 from azimuth.cluster.runtime.storage.data_directory import SNAPSHOT_ENGINE_NAME, RealDataFiles
+from azimuth.cluster.runtime.storage.snapshot_digest import ENGINE_NICE, compute_digest
 from azimuth.cluster.runtime.storage.snapshot_files import SnapshotWorker
 from azimuth.cluster.runtime.storage.wal_thread import Wal
 from azimuth.cluster.runtime.valkey.engine import ValkeyEngine
 from azimuth.cluster.runtime.valkey.process import OUT_OF_MEMORY
 from azimuth.cluster.runtime.valkey.rdb_check import RdbCheck
+from azimuth.cluster.runtime.valkey.rdb_transfer import open_data_file
 from azimuth.cluster.shard.modules import describe_missing
+from azimuth.cluster.shard.snapshot.job import Phase
 from azimuth.cluster.shard.snapshot.manager import ShardSnapshots
 from azimuth.cluster.shard.snapshot.manifest import DATA_SUFFIX, Snapshot
-from azimuth.cluster.system.valkey.modules import InstalledModule, versions_of
+from azimuth.cluster.system.valkey.modules import InstalledModule, ModuleFile, versions_of
 from azimuth.cluster.types import Index
 from azimuth.cluster.wal.encryption import FileKeys
 
-ENGINE_NICE = 10  # a tenth of the CPU share of a serving engine when they compete
 ENGINE_CLIENTS = 64
 ENGINE_BACKLOG = "1mb"  # a snapshot engine has no replicas
 PROGRESS_S = 0.1
@@ -119,9 +123,11 @@ class ProcessSnapshots:
     def check_copy(self, snapshot: Snapshot) -> RdbCheck:
         """Create the check for a snapshot that was received from another member. The file of a restore does
         not state the offset of its manifest, so the offsets are not compared."""
-        modules = [module.file for module in self._modules if module.identity in dict(snapshot.modules)]
         lacking = describe_missing(dict(snapshot.modules), versions_of(self._modules))
-        return RdbCheck(self._binary, modules, None, lacking=lacking)
+        return RdbCheck(self._binary, self._module_files(snapshot), None, lacking=lacking)
+
+    def _module_files(self, snapshot: Snapshot) -> list[ModuleFile]:
+        return [module.file for module in self._modules if module.identity in dict(snapshot.modules)]
 
     def mark_snapshot(self, mark: SnapshotMark, on_durable: Callable[[], None]) -> None:
         self._wal.mark_snapshot(mark, on_durable)
@@ -159,28 +165,46 @@ class ProcessSnapshots:
         """Return the snapshot of the consistent `cut`, or else one that covers everything committed so far,
         and the path of its data file. The snapshot is not deleted until the caller passes it to `release`.
 
-        A second engine loads the file and computes its digest. If that engine does not fit in memory, or
-        rejects the stored data, the snapshot comes from a fork and has no digest.
+        Without a cut, a second engine replays the log if it fits in memory, because that also compares the
+        digests before and after saving. Any other file comes from a fork, and is loaded in small parts for
+        its digest. It has none if memory is too short even for that.
 
         `progress(phase, done_bytes, total_bytes)` is called periodically. Raises SnapshotInvalid on failure.
         """
-        newest, reason = self._present().newest, "no memory for a second engine"
-        refused_before = len(self.refused_writers)
+        snapshot = await self._take(progress, cut) if cut else await self._take_now(progress)
+        path = self._data / SNAPSHOTS_NAME / (snapshot.name + DATA_SUFFIX)
+        if snapshot.has_digest:
+            return snapshot, path
+        try:
+            with closing(open_data_file(path, self._keys)) as file:
+                digest = await compute_digest(
+                    file, snapshot.engine_version, self._binary, self._module_files(snapshot),
+                    lambda done: progress(Phase.DIGEST.value, done, snapshot.size),
+                )  # fmt: skip
+        except CheckIncomplete as error:
+            self._log.warning("snapshot_without_digest", reason=str(error))
+            return snapshot, path
+        except BaseException:
+            self.release(snapshot)
+            raise
+        return replace(snapshot, digest=digest), path
+
+    async def _take_now(self, progress: Callable[[str, int, int], None]) -> Snapshot:
+        """Return a snapshot of everything committed so far, from a replay if possible."""
+        newest, refused_before = self._present().newest, len(self.refused_writers)
         if self.forks.has_memory_for_replay(0 if newest is None else newest.size):
             try:
-                return await self._take(progress, cut, needs_digest=True)
+                return await self._take(progress, prefers_replay=True)
             except SnapshotInvalid as error:
                 # Its executable may have been replaced since the serving engine started.
-                if REJECTED in str(error) or len(self.refused_writers) > refused_before:
-                    reason = str(error)
-                elif OUT_OF_MEMORY not in str(error):
+                is_refused = REJECTED in str(error) or len(self.refused_writers) > refused_before
+                if not is_refused and OUT_OF_MEMORY not in str(error):
                     raise
-        self._log.warning("snapshot_without_digest", reason=reason)
-        return await self._take(progress, cut, needs_digest=False)
+        return await self._take(progress)
 
     async def _take(
-        self, progress: Callable[[str, int, int], None], cut: int, *, needs_digest: bool
-    ) -> tuple[Snapshot, Path]:
+        self, progress: Callable[[str, int, int], None], cut: int = 0, *, prefers_replay: bool = False
+    ) -> Snapshot:
         snapshots = self._present()
         asked: asyncio.Future[Snapshot] = self._loop.create_future()
         self._asked.add(asked)
@@ -196,9 +220,9 @@ class ProcessSnapshots:
 
         try:
             if cut and self._node is not None:
-                self._node.cuts.take(cut, on_done, needs_digest=needs_digest)
+                self._node.cuts.take(cut, on_done)
             else:
-                snapshots.take(on_done, needs_digest=needs_digest, is_urgent=True)
+                snapshots.take(on_done, needs_digest=prefers_replay, is_urgent=True)
             while not asked.done():
                 if snapshots.job is not None:
                     progress(snapshots.job.phase.value, snapshots.job.done_bytes, snapshots.job.total_bytes)
@@ -211,7 +235,7 @@ class ProcessSnapshots:
             self._asked.discard(asked)
         snapshot = asked.result()
         self._log.info("snapshot_taken", index=snapshot.index)
-        return snapshot, self._data / SNAPSHOTS_NAME / (snapshot.name + DATA_SUFFIX)
+        return snapshot
 
     def release(self, snapshot: Snapshot) -> None:
         """Allow a snapshot that `take` returned to be removed once it is obsolete."""

@@ -69,7 +69,7 @@ _REFUSED: Final = re.compile(
 _NEWER_FORMAT: Final = re.compile(
     rb"Can't handle RDB format version|Wrong signature|(?:Future|Foreign) RDB version"
 )
-_NO_MEMORY: Final = re.compile(rb"failed allocating|Out [Oo]f [Mm]emory|OOM in |memory allocation of")
+NO_MEMORY: Final = re.compile(rb"failed allocating|Out [Oo]f [Mm]emory|OOM in |memory allocation of")
 
 
 class RdbCheck:
@@ -171,7 +171,7 @@ class RdbCheck:
             if int(passed[1]) != self._size:
                 raise SnapshotInvalid(f"the file has {self._size - int(passed[1])} bytes after its end")
             return True
-        if _STARTED not in output or _NO_MEMORY.search(output) or code == -signal.SIGKILL:
+        if _STARTED not in output or NO_MEMORY.search(output) or code == -signal.SIGKILL:
             return False
         if self._offset is None and _NEWER_FORMAT.search(output):
             raise CheckIncomplete("the engine is too old for its format")
@@ -378,7 +378,7 @@ class _TrialLoad:
         if reply == b"OK" and code == 0:
             return
         messages = os.pread(self._log, OUTPUT_BYTES, 0)
-        if _NO_MEMORY.search(messages):
+        if NO_MEMORY.search(messages):
             raise CheckIncomplete("a value is larger than the free memory: add memory, or split that value")
         if refused := _REFUSED.search(messages):
             raise SnapshotInvalid(f"the engine cannot load it: {refused[1].decode()}")

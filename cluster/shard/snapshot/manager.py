@@ -183,7 +183,6 @@ class _Request(NamedTuple):
     on_done: OnSnapshot
     needs_digest: bool
     is_urgent: bool
-    existing: Snapshot | None = None  # only the digest of this snapshot is wanted
 
 
 class ShardSnapshots:
@@ -366,16 +365,9 @@ class ShardSnapshots:
         return self._can_replay and (self._forks is None or self._forks.has_memory_for_replay(size, count))
 
     def _begin_requested(self, now_us: int) -> None:
-        self._reserved_until_us, existing = 0, self._wanted[0].existing
-        self._joining = [request for request in self._wanted if request.existing == existing]
-        self._wanted = [request for request in self._wanted if request.existing != existing]
+        self._reserved_until_us, self._joining, self._wanted = 0, self._wanted, []
         needs_digest, newest = any(request.needs_digest for request in self._joining), self.newest
-        is_current = newest is not None and newest.index >= self._replica.stream.whole_index
-        if existing is not None and self.kept_as(existing.name) is None:
-            self._notify_waiters(None, "the snapshot was deleted for lack of disk space, or was damaged")
-        elif existing is not None:
-            self._start_replay(existing, Target(existing.point, self.origin))
-        elif newest is not None and is_current and (newest.has_digest or not needs_digest):
+        if newest is not None and newest.index >= self._replica.stream.whole_index:
             self._notify_waiters(newest, "")
         elif not self._may_begin(now_us) and not any(request.is_urgent for request in self._joining):
             self._notify_waiters(None, f"the last one failed ({self.last_failure}); try again later")
@@ -556,21 +548,15 @@ class ShardSnapshots:
     def take(self, on_done: OnSnapshot, *, needs_digest: bool = True, is_urgent: bool = False) -> None:
         """Request a snapshot that covers everything committed now. It is kept until `release` is called.
 
-        `on_done` gets the snapshot, or None and a reason. It may be called synchronously. A digest needs a
-        second engine, and memory for a second copy of the data. An operator's request `is_urgent`: it
-        ignores the delay after a failure, and cancels a running copy.
+        `on_done` gets the snapshot, or None and a reason. It may be called synchronously. With
+        `needs_digest`, a new snapshot is replayed in a second engine, which needs memory for a second copy of
+        the data. An operator's request `is_urgent`: it ignores the delay after a failure, and cancels a
+        running copy.
         """
-        self._request(_Request(on_done, needs_digest, is_urgent))
-
-    def add_digest(self, snapshot: Snapshot, on_done: OnSnapshot) -> None:
-        """Request one of the `kept` snapshots with its digest, like an urgent `take`."""
-        self._request(_Request(on_done, True, True, snapshot))
-
-    def _request(self, request: _Request) -> None:
         if self._stopped:
-            request.on_done(None, "the node is shutting down or installing a snapshot")
+            on_done(None, "the node is shutting down or installing a snapshot")
             return
-        self._wanted.append(request)
+        self._wanted.append(_Request(on_done, needs_digest, is_urgent))
         self.on_tick()
 
     def hold(self, snapshot: Snapshot) -> None:
@@ -630,18 +616,12 @@ class ShardSnapshots:
             self._not_before_us = self._host.now_us() + self._policy.retry_us
             self._notify_waiters(None, reason)
             return
-        newest, target = self.newest, self._committed_target()
-        if newest is not None and newest.index >= target.point.index:
-            target = replace(target, point=newest.point)
         self._failed_forks = 0
-        self._start_replay(newest, target)
-
-    def _start_replay(self, base: Snapshot | None, target: Target) -> None:
         job = ReplayJob(
             self._services,
             make_engine=self._host.make_snapshot_engine,
-            base=base,
-            target=target,
+            base=self.newest,
+            target=self._committed_target(),
             read=self._raft.entries,
         )
         self._start(job)
@@ -759,9 +739,8 @@ class ShardSnapshots:
                 self.reverify(job.base)
             self._notify_waiters(None, reason)
             return
-        if not (isinstance(job, ReplayJob) and job.only_digests):
-            self._count_success()
-            self._keep(snapshot)
+        self._count_success()
+        self._keep(snapshot)
         self._notify_waiters(snapshot, "")
 
     def _count_success(self) -> None:

@@ -9,12 +9,9 @@
 3. The dump is valid only after a restarted engine has loaded it and reported the same offset and digest
    (REHEARSE). A file that fails this test is quarantined and reported.
 4. The job pauses after each slice of the log, so that other work can run.
-5. If the last snapshot is already at the target, the job only loads it and reports it with its digest. No
-   file changes.
 """
 
 from collections.abc import Callable, Sequence
-from dataclasses import replace
 
 from azimuth.cluster.engine.protocol import Engine, EngineEvents
 from azimuth.cluster.raft.log import SLICE_ENTRIES_MAX
@@ -53,10 +50,9 @@ class ReplayJob(SnapshotJob, EngineEvents):
         read: Callable[[Index, Index, int], Sequence[Entry]],
     ) -> None:
         """Create the job. `read(first, last, bytes_max)` returns Raft log entries."""
-        assert base is None or base.index <= target.point.index, "the base is newer than the target"
+        assert base is None or base.index < target.point.index, "the base is not older than the target"
         super().__init__(services, Phase.BOOT, target.point.index)
         self.base = base
-        self.only_digests = base is not None and base.index == target.point.index
         self.total_bytes = target.point.offset - (0 if base is None else base.offset)
         self.target = self._target = target
         self._end = target.point
@@ -102,7 +98,7 @@ class ReplayJob(SnapshotJob, EngineEvents):
             return
         # Checked only now, because the files of dead engines have just been removed.
         expected_bytes = 0 if self.base is None else self.base.size
-        if not self.only_digests and not self._maybe_begin_writing(expected_bytes):
+        if not self._maybe_begin_writing(expected_bytes):
             return
         self.phase = Phase.FILL
         if self.base is None:
@@ -167,17 +163,13 @@ class ReplayJob(SnapshotJob, EngineEvents):
                 self._fail("what was fed is not the committed stream")
                 return
             self.phase = Phase.DIGEST
-        will_dump = self.phase is Phase.DIGEST and not self.only_digests
-        self._engine.ask_last_digest(self._on_digest, as_saved=will_dump)
+        self._engine.ask_last_digest(self._on_digest, as_saved=self.phase is Phase.DIGEST)
 
     def _on_digest(self, offset: Offset, digest: str) -> None:
         if self.over:
             return
         if offset != self._end.offset:
             self._fail(f"the engine is at offset {offset}, not at {self._end.offset}")
-        elif self.base is not None and self.only_digests:
-            self.abort()
-            self._services.on_done(replace(self.base, digest=digest), "")
         elif self.phase is Phase.DIGEST:
             self._digest = digest
             self.phase = Phase.DUMP

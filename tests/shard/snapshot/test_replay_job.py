@@ -2,7 +2,6 @@
 failure."""
 
 from collections.abc import Callable, Sequence
-from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -12,7 +11,7 @@ from azimuth.cluster.engine.protocol import EngineEvents
 from azimuth.cluster.raft.messages import Entry
 from azimuth.cluster.shard.snapshot import store
 from azimuth.cluster.shard.snapshot.job import STALL_US, JobServices, Origin, Phase, Target
-from azimuth.cluster.shard.snapshot.manifest import NO_DIGEST, Snapshot, StreamPoint
+from azimuth.cluster.shard.snapshot.manifest import Snapshot, StreamPoint
 from azimuth.cluster.shard.snapshot.replay_job import ReplayJob
 from azimuth.cluster.sim.kernel.scheduler import World
 from azimuth.cluster.sim.model.engine import ModelEngine, _State
@@ -157,15 +156,6 @@ def test_incremental_snapshot_equals_one_from_the_whole_log() -> None:
     assert (snapshot.digest, snapshot.sha256, snapshot.point) == (whole.digest, whole.sha256, whole.point)
     assert job.done_bytes == job.total_bytes == whole.offset - base.offset
     assert store.load(bench.disk) == [base, snapshot]
-
-
-def test_current_snapshot_gets_its_digest_without_a_change_of_files() -> None:
-    bench = Bench()
-    base = bench.made(target=300)
-    bench.disk.full = True
-    assert bench.made(replace(base, digest=NO_DIGEST), 300) == base
-    bench.assert_idle()
-    assert store.load(bench.disk) == [base]
 
 
 def test_snapshot_after_only_no_ops_has_the_same_data() -> None:

@@ -21,11 +21,11 @@ def make_quiet_stage(**settings: Any) -> Stage:
     return Stage("list", snapshot_bytes=RARELY, primaries_return_after_us=0, **settings)
 
 
-def request(stage: Stage, machine: Machine, *, needs_digest: bool = False) -> list[Snapshot | str]:
+def request(stage: Stage, machine: Machine) -> list[Snapshot | str]:
     """Request a snapshot. The returned list later gets the snapshot, or the reason for the failure."""
     results: list[Snapshot | str] = []
     snapshots_of(stage, machine).take(
-        lambda snapshot, reason: results.append(snapshot or reason), needs_digest=needs_digest
+        lambda snapshot, reason: results.append(snapshot or reason), needs_digest=False
     )
     return results
 
@@ -136,24 +136,10 @@ def promotion_during_dump(stage: Stage) -> None:
     stage.expect(not snapshots_of(stage, replica).failures, "a promotion counts as a failed snapshot")
 
 
-@played_on(make_quiet_stage)
-def digest_of_a_fork(stage: Stage) -> None:
-    """Request a user snapshot from an idle node whose newest file is from a fork."""
-    _, replica = start(stage)
-    forked = request(stage, replica)
-    stage.go(50 * MS)
-    loaded = request(stage, replica, needs_digest=True)
-    stage.go(200 * MS)
-    (before,), (after,), engine = forked, loaded, stage.node(replica).engine
-    assert isinstance(before, Snapshot) and isinstance(after, Snapshot) and engine is not None
-    stage.expect(not before.has_digest and after.sha256 == before.sha256, "the file was replaced")
-    stage.expect(after.digest == engine.digest(), f"the user snapshot has the digest {after.digest}")
-
-
 def scenario_44_forks() -> list[str]:
     found = forks_amid_writes(native=False) + forks_amid_writes(native=True)
     found += slow_fork_of_native_primary() + late_fork()
-    return found + uncommitted_fork() + damaged_dumps() + promotion_during_dump() + digest_of_a_fork()
+    return found + uncommitted_fork() + damaged_dumps() + promotion_during_dump()
 
 
 # -- 45: the log is compacted although a node cannot fork --
