@@ -115,6 +115,11 @@ class LogClient:
         reply: bytes | None = self._poll(Channel(Kind.COMMANDS))
         return reply
 
+    def archive_settings(self) -> dict[str, str] | None:
+        """Return the cluster-wide settings of the archive."""
+        reply: dict[str, str] | None = self._poll(Channel(Kind.ARCHIVE))
+        return reply
+
     def ask_about_stream(self, kind: Kind, name: str) -> bool | None:
         """Return the answer to HAS_STREAM or ADD_STREAM."""
         reply: bool | None = self._poll(Channel(kind, stream=name))

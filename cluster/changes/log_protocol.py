@@ -30,6 +30,7 @@ class Kind(IntEnum):
     COMMANDS = 4  # the engine's reply to COMMAND
     HAS_STREAM = 5  # whether a feed has ever begun the request's stream
     ADD_STREAM = 6  # True, once the cluster remembers that one has
+    ARCHIVE = 7  # the cluster-wide settings that say whether there is an archive, and where
 
 
 class Status(IntEnum):

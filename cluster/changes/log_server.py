@@ -38,6 +38,7 @@ from azimuth.cluster.node.history import HistoryLog
 from azimuth.cluster.node.part import Part
 from azimuth.cluster.node.psync.permissions import visibility_of
 from azimuth.cluster.node.psync.server import PsyncServer
+from azimuth.cluster.node.setting_names import ARCHIVE_SETTINGS
 from azimuth.cluster.node.settings import ClusterSettings
 from azimuth.cluster.raft.messages import Entry, EntryKind
 from azimuth.cluster.shard.log_reader import LOG_START, DataReplaced, LogPositionGone, LogReader, OtherLog
@@ -212,6 +213,10 @@ class LogServer(Part):
             return None if (table := self._table()) is None else encode_commands(table)
         if kind in (Kind.HAS_STREAM, Kind.ADD_STREAM):
             return self._about_stream(waiting)
+        if kind is Kind.ARCHIVE:
+            values = self._settings.values
+            found = {name: values[name] for name in ARCHIVE_SETTINGS if name in values}
+            return found if self._settings.is_current else None
         if origin_id is None:
             return None
         if kind is Kind.READ:

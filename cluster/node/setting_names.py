@@ -6,6 +6,7 @@ They have a module of their own, so that the command line can use them without i
 from typing import Final
 
 ALLOWED_COMMANDS: Final = "commands.allow"  # full names in lower case, separated by spaces
+ARCHIVE_SETTINGS: Final = ("snapshots.archive_days", "snapshots.store")
 AUTO_HANDOVER: Final = "auto_handover"  # "false" keeps a slow primary
 DAILY_LINEAGE: Final = "daily_lineage"  # see backups/commands/automatic.py
 NETWORK_ALLOW: Final = "network.allow"  # networks, separated by spaces

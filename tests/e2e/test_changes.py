@@ -3,6 +3,7 @@
 import base64
 import json
 import random
+import shutil
 import subprocess
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -11,8 +12,10 @@ from contextlib import contextmanager
 import pytest
 
 from azimuth.cluster.archive.commands.times import time_text
+from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.shard.routing.slots import key_slot
-from tests.e2e.small_logs import NODES, SmallLogs
+from azimuth.cluster.system.security.pem import redis_py_options
+from tests.e2e.small_logs import LOG_BYTES, NODES, SmallLogs
 from tests.support.programs import AZIMUTH, azimuth, refusal
 from tests.support.stock_engine import stock_engine, valkey_binary
 from tests.support.waiting import DEADLINE_S, wait_until
@@ -179,3 +182,27 @@ def test_compacted_log_is_read_from_the_archive_or_is_an_error(short_path, archi
                     assert [
                         it["args"] for it in changes(cluster, "--from", earliest, "--key", "first")[0]
                     ] == [["first", "2"]]
+
+
+def test_reader_with_only_a_hosts_files_finds_an_archive_that_its_configuration_lacks(short_path):
+    store, host = str(short_path / "store"), short_path / "host"
+    with SmallLogs(short_path / "c", options={"tls": True}, archive_days=1, store=store) as cluster:
+        directory = cluster.launcher.directory
+        (host / "tls").mkdir(parents=True)
+        shutil.copy(directory / "tls" / "ca.crt", host / "tls")
+        text = (directory / "cluster.toml").read_text()
+        (host / "cluster.toml").write_text(text.replace("archive_days = 1", "").replace(store, ""))
+        assert not Launcher(host).config.snapshots.archive_days
+        _, token = changes(cluster)
+
+        def is_compacted():
+            client.set("filler", random.randbytes(LOG_BYTES))
+            return not any((cluster.data(node) / "wal" / "00000001.wal").exists() for node in NODES)
+
+        with cluster.client(**redis_py_options(host / "tls" / "ca.crt")) as client:
+            client.set("first", 1)
+            wait_until(is_compacted, "the nodes have compacted their logs")
+        words = ("changes", "--key", "first", "--from", token, "--until", "now", "--dir", host)
+        done = subprocess.run([*AZIMUTH, *words], capture_output=True, text=True, timeout=DEADLINE_S)
+        assert done.returncode == 0, done.stderr
+        assert [line["args"] for line in lines_of(done.stdout) if "args" in line] == [["first", "1"]]

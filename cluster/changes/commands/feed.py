@@ -19,7 +19,7 @@ from azimuth.cluster.changes.log_protocol import Kind
 from azimuth.cluster.changes.reader import NOW, FeedGone, Now, Reader
 from azimuth.cluster.changes.tokens import Token
 from azimuth.cluster.control.local.launcher import Launcher
-from azimuth.cluster.control.settings import effective_config
+from azimuth.cluster.control.local.stopped_settings import config_with
 from azimuth.cluster.errors import AzimuthError
 
 BATCH_INTERVAL_S: Final = 1.0
@@ -43,7 +43,7 @@ class Feed:
         self._logs = NodeLogs(launcher, login)
         try:
             self.table = self._logs.command_table()
-            self._archive = _archive_of(launcher)
+            self._archive = _archive_of(launcher, self._logs)
             self.restart(start)
         except BaseException:
             self._logs.close()
@@ -113,10 +113,15 @@ class Feed:
             raise FeedGone(message + advice, earliest_ms) from None
 
 
-def _archive_of(launcher: Launcher) -> ArchivedLogs | None:
+def _archive_of(launcher: Launcher, logs: NodeLogs) -> ArchivedLogs | None:
     """Return the cluster's archive, if it has one. Its store and key are used only when the nodes lack a
-    position."""
-    settings, cluster_id = effective_config(launcher).snapshots, launcher.topology.cluster_id
+    position.
+
+    The settings are requested like the logs. A node's host has no certificate for the admin service, and its
+    cluster.toml lacks the changes of `azimuth snapshot schedule`.
+    """
+    settings = config_with(launcher.config, logs.archive_settings()).snapshots
+    cluster_id = launcher.topology.cluster_id
     if not settings.archive_days:
         return None
     store = RepositoryStore(open_for_reading(launcher, settings.store_in(launcher.directory)))

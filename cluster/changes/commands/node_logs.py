@@ -176,6 +176,12 @@ class NodeLogs:
         parser.feed(reply)
         return CommandTable.from_engine(parser.gets(), together=self._is_plain)
 
+    def archive_settings(self) -> dict[str, str]:
+        """Ask a node for the cluster-wide settings of the archive, and wait for them."""
+        while (reply := self._updated().archive_settings()) is None:
+            self.wait(SILENT_S)
+        return reply
+
     def ask_about_stream(self, kind: Kind, name: str) -> bool:
         """Send HAS_STREAM or ADD_STREAM, and wait for the answer."""
         while (reply := self._updated().ask_about_stream(kind, name)) is None:
