@@ -6,6 +6,7 @@ import boto3
 import pytest
 import redis
 
+from azimuth.cluster.system.valkey.binary import find_engine
 from tests.rdb import samples
 from tests.support.programs import azimuth_json, run_azimuth
 from tests.support.running_cluster import Cluster
@@ -46,7 +47,8 @@ def test_backup_of_several_servers_is_imported_exported_and_imported_again(tmp_p
 
         azimuth_json(home, "snapshot", "create", "copy")
         s3 = boto3.client("s3")
-        for path in azimuth_json(home, "snapshot", "export", "copy", "--to", tmp_path / "export")["files"]:
+        export = ("snapshot", "export", "copy", "--to", tmp_path / "export", "--for", find_engine(None))
+        for path in azimuth_json(home, *export)["files"]:
             s3.upload_file(path, bucket, f"export/{os.path.basename(path)}")
         for words in (["import", f"s3://{bucket}/export", "--no-pause"], ["restore", "copy"]):
             with cluster.client() as client:
