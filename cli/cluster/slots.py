@@ -89,7 +89,11 @@ def list_slots(no_sizes: bool, directory: Path, as_json: bool) -> None:
             shards = [shard for shard, it in primaries.items() if it.members and not it.blocked]
             try:
                 sizes = read_sizes(
-                    launcher, client, shards, lambda keys: on_progress(f"measured {keys:,} keys")
+                    launcher,
+                    client,
+                    shards,
+                    lambda keys: on_progress(f"measured {keys:,} keys"),
+                    allows_sample=True,
                 )
             except AzimuthError as error:
                 click.echo(f"the sizes are unknown: {error}", err=True)
@@ -105,20 +109,26 @@ def list_slots(no_sizes: bool, directory: Path, as_json: bool) -> None:
         largest = "\n".join(f"{it['slot']}: {size_text(it['bytes'])}" for it in row["largest_slots"])
         table.add_row(row["id"], f"{row['count']:,}", " ".join(row["slots"]) or "none", *totals, largest)
     make_console().print(table)
+    if sampled := [shard for shard, it in sizes.items() if it.is_sample]:
+        click.echo(
+            f"The sizes of shard {', '.join(sampled)} come from a sample of each slot's keys. "
+            "`azimuth top` finds single large keys."
+        )
 
 
 def describe_shard(shard: ShardId, ranges: Sequence[SlotRange], sizes: ShardSizes | None) -> dict[str, Any]:
     """Return the JSON of `slots list` for a shard that owns `ranges`. Unknown `sizes` become null."""
     row = {"id": shard, "count": count_slots(ranges), "slots": [str(slots) for slots in ranges]}
     if sizes is None:
-        return {**row, "keys": None, "bytes": None, "largest_slots": []}
+        return {**row, "keys": None, "bytes": None, "largest_slots": [], "sampled": False}
     slots = [
         {"slot": it, "keys": sizes.keys[it], "bytes": sizes.bytes[it]}
         for it in each_slot(ranges)
         if sizes.keys[it]
     ]
     totals = {name: sum(it[name] for it in slots) for name in ("keys", "bytes")}
-    return {**row, **totals, "largest_slots": sorted(slots, key=lambda it: -it["bytes"])[:LARGEST_SLOTS]}
+    largest = sorted(slots, key=lambda it: -it["bytes"])[:LARGEST_SLOTS]
+    return {**row, **totals, "largest_slots": largest, "sampled": sizes.is_sample}
 
 
 @slots_group.command("move")

@@ -181,7 +181,7 @@ class NodeAdmin:
 
     async def SlotSizes(self, request: admin_pb2.SlotSizesRequest) -> admin_pb2.SlotSizesReply:
         try:
-            return await measure_sizes(self._node, request.cursor, self._wait_until)
+            return await measure_sizes(self._node, request, self._wait_until)
         except AzimuthError as error:
             return admin_pb2.SlotSizesReply(error=str(error))
 

@@ -236,9 +236,14 @@ class Admin(ABC):
             start = reply.offset
         return keys
 
-    def slot_sizes(self, cursors: Mapping[NodeId, bytes]) -> dict[NodeId, admin_pb2.SlotSizesReply]:
+    def slot_sizes(
+        self, cursors: Mapping[NodeId, bytes], *, allows_sample: bool = False
+    ) -> dict[NodeId, admin_pb2.SlotSizesReply]:
         """Return the memory of each primary that answers, and the sizes of the keys after its cursor."""
-        requests = {node: admin_pb2.SlotSizesRequest(cursor=cursor) for node, cursor in cursors.items()}
+        requests = {
+            node: admin_pb2.SlotSizesRequest(cursor=cursor, allows_sample=allows_sample)
+            for node, cursor in cursors.items()
+        }
         return self.call_each(requests, "SlotSizes", 5.0)
 
     def slots(self, nodes: Sequence[NodeId], timeout_s: float = 1.0) -> dict[NodeId, admin_pb2.SlotsReply]:

@@ -188,6 +188,20 @@ def test_no_client_waits_for_a_shard_that_cannot_take_slots(
     assert "shard 0002 has no serving primary" in str(done.exception)
 
 
+def test_large_shard_is_sampled_unless_the_sample_misses_its_memory(make_cluster: MakeCluster) -> None:
+    cluster = make_cluster(shards=1, replicas=0)
+    with cluster.client() as client:
+        for tag in range(110):
+            client.mset({f"{{{tag}}}{number}": "x" * (200 if tag == 7 else 20) for number in range(1000)})
+        (shard,) = azimuth_json(cluster, "slots", "list")["shards"]
+        assert (shard["keys"], shard["sampled"]) == (110_000, True)
+        assert shard["largest_slots"][0]["slot"] == key_slot(b"7")
+        client.setrange("{9}large", 8_000_000, "x")
+    (shard,) = azimuth_json(cluster, "slots", "list")["shards"]
+    assert (shard["keys"], shard["sampled"]) == (110_001, False)
+    assert shard["largest_slots"][0]["slot"] == key_slot(b"9")
+
+
 def test_operator_measures_limits_cancels_and_balances_by_size(make_cluster: MakeCluster) -> None:
     cluster = make_cluster(shards=2, replicas=0)
     with cluster.client() as client:

@@ -469,13 +469,15 @@ class CancelMovesReply(_message.Message):
     def __init__(self, move: _Optional[_Union[RunningMove, _Mapping]] = ..., is_too_late: _Optional[bool] = ...) -> None: ...
 
 class SlotSizesRequest(_message.Message):
-    __slots__ = ("cursor",)
+    __slots__ = ("cursor", "allows_sample")
     CURSOR_FIELD_NUMBER: _ClassVar[int]
+    ALLOWS_SAMPLE_FIELD_NUMBER: _ClassVar[int]
     cursor: bytes
-    def __init__(self, cursor: _Optional[bytes] = ...) -> None: ...
+    allows_sample: bool
+    def __init__(self, cursor: _Optional[bytes] = ..., allows_sample: _Optional[bool] = ...) -> None: ...
 
 class SlotSizesReply(_message.Message):
-    __slots__ = ("error", "term", "cursor", "keys_by_slot", "bytes_by_slot", "maxmemory", "used_bytes", "data_bytes", "is_changing", "backlog_room_bytes", "has_indexes")
+    __slots__ = ("error", "term", "cursor", "keys_by_slot", "bytes_by_slot", "maxmemory", "used_bytes", "data_bytes", "is_changing", "backlog_room_bytes", "has_indexes", "is_sample", "dataset_bytes")
     class KeysBySlotEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -501,6 +503,8 @@ class SlotSizesReply(_message.Message):
     IS_CHANGING_FIELD_NUMBER: _ClassVar[int]
     BACKLOG_ROOM_BYTES_FIELD_NUMBER: _ClassVar[int]
     HAS_INDEXES_FIELD_NUMBER: _ClassVar[int]
+    IS_SAMPLE_FIELD_NUMBER: _ClassVar[int]
+    DATASET_BYTES_FIELD_NUMBER: _ClassVar[int]
     error: str
     term: int
     cursor: bytes
@@ -512,7 +516,9 @@ class SlotSizesReply(_message.Message):
     is_changing: bool
     backlog_room_bytes: int
     has_indexes: bool
-    def __init__(self, error: _Optional[str] = ..., term: _Optional[int] = ..., cursor: _Optional[bytes] = ..., keys_by_slot: _Optional[_Mapping[int, int]] = ..., bytes_by_slot: _Optional[_Mapping[int, int]] = ..., maxmemory: _Optional[int] = ..., used_bytes: _Optional[int] = ..., data_bytes: _Optional[int] = ..., is_changing: _Optional[bool] = ..., backlog_room_bytes: _Optional[int] = ..., has_indexes: _Optional[bool] = ...) -> None: ...
+    is_sample: bool
+    dataset_bytes: int
+    def __init__(self, error: _Optional[str] = ..., term: _Optional[int] = ..., cursor: _Optional[bytes] = ..., keys_by_slot: _Optional[_Mapping[int, int]] = ..., bytes_by_slot: _Optional[_Mapping[int, int]] = ..., maxmemory: _Optional[int] = ..., used_bytes: _Optional[int] = ..., data_bytes: _Optional[int] = ..., is_changing: _Optional[bool] = ..., backlog_room_bytes: _Optional[int] = ..., has_indexes: _Optional[bool] = ..., is_sample: _Optional[bool] = ..., dataset_bytes: _Optional[int] = ...) -> None: ...
 
 class ChangeShardsRequest(_message.Message):
     __slots__ = ("step", "shard", "expected")

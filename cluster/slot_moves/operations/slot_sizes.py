@@ -21,6 +21,7 @@ from azimuth.cluster.types import NodeId, ShardId
 ANSWER_TIMEOUT_S: Final = 60.0
 PRIMARY_TIMEOUT_S: Final = 45.0
 SPARE_MEMORY_PERCENT: Final = 5  # of `maxmemory`, for buffers and for the clients' writes
+SAMPLE_ERROR_MAX: Final = 0.03
 DISK_COPIES: Final = 2  # arriving data are in the log, and then also in a snapshot
 
 
@@ -32,6 +33,13 @@ class ShardSizes:
     memory: SlotSizesReply = field(default_factory=SlotSizesReply)
     keys: Counter[int] = field(default_factory=Counter)
     bytes: Counter[int] = field(default_factory=Counter)
+    is_sample: bool = False  # all keys are counted, but only a few of each slot are measured
+
+    @property
+    def explains_memory(self) -> bool:
+        """Whether the sizes add up to the engine's memory. A sample that has missed large keys does not."""
+        lowest, highest = self.memory.dataset_bytes, self.memory.data_bytes
+        return lowest * (1 - SAMPLE_ERROR_MAX) <= self.bytes.total() <= highest * (1 + SAMPLE_ERROR_MAX)
 
     def needed_bytes(self, slots: Sequence[SlotRange]) -> int:
         """Estimate the memory that `slots` need, with their share of hash tables and search indexes."""
@@ -44,16 +52,20 @@ def read_sizes(
     admin: Admin,
     shards: Iterable[ShardId],
     on_scanned: Callable[[int], object] | None = None,
+    *,
+    allows_sample: bool = False,
 ) -> dict[ShardId, ShardSizes]:
     """Return the memory of `shards`. With `on_scanned`, also scan their keys, and call it repeatedly with the
-    number of keys so far. Raises AzimuthError if a shard has no primary that answers."""
+    number of keys so far. `allows_sample` permits sizes from a sample, if they add up to the shard's memory.
+    Raises AzimuthError if a shard has no primary that answers."""
     sizes, primaries = {shard: ShardSizes() for shard in shards}, dict[ShardId, NodeId]()
     first_cursor, waiter = b"" if on_scanned is None else b"0", platform.clock.waiter(ANSWER_TIMEOUT_S)
     cursors = dict.fromkeys(sizes, first_cursor)
     while cursors:
         for shard in cursors:
             primaries[shard] = primaries.get(shard) or require_primary(platform, admin, shard)
-        replies = admin.slot_sizes({primaries[shard]: cursor for shard, cursor in cursors.items()})
+        asked = {primaries[shard]: cursor for shard, cursor in cursors.items()}
+        replies = admin.slot_sizes(asked, allows_sample=allows_sample)
         for shard in list(cursors):
             reply, found = replies.get(primaries[shard]), sizes[shard]
             if reply is None or reply.error:
@@ -64,12 +76,15 @@ def read_sizes(
             else:
                 waiter.deadline.extend()
                 found.memory, cursors[shard] = reply, reply.cursor
+                found.is_sample |= reply.is_sample
                 found.keys.update(dict(reply.keys_by_slot))
                 found.bytes.update(dict(reply.bytes_by_slot))
                 if not reply.cursor:
                     del cursors[shard]
         if on_scanned is not None:
             on_scanned(sum(it.keys.total() for it in sizes.values()))
+    if misleading := [shard for shard, it in sizes.items() if it.is_sample and not it.explains_memory]:
+        sizes |= read_sizes(platform, admin, misleading, on_scanned)
     return sizes
 
 
