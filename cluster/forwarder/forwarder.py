@@ -20,7 +20,6 @@ from collections import Counter
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import partial
-from itertools import islice
 from typing import Final, NamedTuple, Protocol
 
 from azimuth.cluster.access.node_tokens import farewell_for
@@ -42,7 +41,7 @@ from azimuth.cluster.forwarder.states import Event, State
 from azimuth.cluster.front.clients.client_errors import call_for
 from azimuth.cluster.front.clients.close_reasons import CloseReason
 from azimuth.cluster.front.clients.timers import Scheduler, Timers
-from azimuth.cluster.front.clients.work_budget import Turns
+from azimuth.cluster.front.clients.work_budget import RecurringPass, Turns
 from azimuth.cluster.front.forwarding.identity import NodeIdentity
 from azimuth.cluster.front.forwarding.protocol import Connect
 from azimuth.cluster.front.forwarding.upstreams import Upstreams
@@ -57,7 +56,6 @@ HOLDS_SHARED_STATE = False
 UNREACHABLE_PAUSE_US: Final = 20_000  # between attempts to connect to a primary that cannot be reached
 SILENT_PRIMARY_US: Final = 1_000_000  # for the replies of a former primary that may have failed
 LIVE_PRIMARY_US: Final = 10_000_000  # for those of a former primary that is known to be alive
-SESSIONS_PER_TICK_MAX: Final = 256  # closing thousands of connections at once would delay heartbeats
 
 
 class ClusterView(Protocol):
@@ -210,6 +208,7 @@ class Forwarder:
         self._subscribed_at: dict[Session, Primary] = {}
         self._known_primaries: dict[ShardId, Primary] = {}  # as of the last tick
         self._to_review: dict[Session, None] = {}  # they may still be connected to a former primary
+        self._review = RecurringPass(host)
         self._paused_until_us: dict[NodeId, int] = {}
 
     # -- primaries -----------------------------------------------------------------------------------------
@@ -494,17 +493,18 @@ class Forwarder:
             self._to_review[session] = None
 
     def on_tick(self) -> None:
-        """Move some of the clients that are connected to a former primary."""
+        """Begin to move the clients that are connected to a former primary."""
         if self._known_primaries != self._view.primaries:
             self._known_primaries = dict(self._view.primaries)
             self._to_review |= dict.fromkeys([*self._links, *self._subscribed_at])
-        if not self._to_review:
-            return
-        self.update_native_path()  # so that an idle client stays idle
-        for session in list(islice(self._to_review, SESSIONS_PER_TICK_MAX)):
-            self._to_review.pop(session, None)
-            if not session.closed:
-                call_for(session, self._leave_former_primaries, session)
+        if self._to_review:
+            self._review.maybe_start(lambda: list(self._to_review), self._on_review_due)
+
+    def _on_review_due(self, session: Session) -> None:
+        self._to_review.pop(session, None)
+        if not session.closed:
+            self.update_native_path()  # so that an idle client stays idle
+            call_for(session, self._leave_former_primaries, session)
 
     def _leave_former_primaries(self, session: Session) -> None:
         if self._has_outdated_subscriptions(session):

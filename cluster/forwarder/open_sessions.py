@@ -2,7 +2,6 @@
 
 from collections.abc import Callable
 from functools import partial
-from typing import Final
 
 from azimuth.cluster.engine.protocol import OpensLanes
 from azimuth.cluster.forwarder.caches.guard import CacheGuard
@@ -16,14 +15,12 @@ from azimuth.cluster.front.clients.connection_limit import ConnectionLimit
 from azimuth.cluster.front.clients.memory_budget import MemoryBudget
 from azimuth.cluster.front.clients.pending_logins import PendingLogins
 from azimuth.cluster.front.clients.timers import Scheduler
-from azimuth.cluster.front.clients.work_budget import COMMAND_WORK, Turns
+from azimuth.cluster.front.clients.work_budget import COMMAND_WORK, RecurringPass, Turns
 from azimuth.cluster.front.session.host import ChangeSource
 from azimuth.cluster.front.session.session import Session
 from azimuth.cluster.types import Log
 
 HOLDS_SHARED_STATE = False
-
-SWEPT_PER_TURN_MAX: Final = 512
 
 
 class OpenSessions:
@@ -53,6 +50,7 @@ class OpenSessions:
         self._sessions = sessions
         self._turns = turns
         self._forwarder = forwarder
+        self._sweep, self._renewal = RecurringPass(host), RecurringPass(host)
         self._idle_timeout = IdleTimeout()
         self._unsubscribed: dict[int, Client] = {}  # their subscriptions or BCAST tracking must be renewed
 
@@ -88,20 +86,16 @@ class OpenSessions:
         this once a second. `idle_timeout_s` is the parameter `timeout`."""
         self._idle_timeout.set_timeout(idle_timeout_s)
         self.memory_budget.sweep()
-        self._sweep_some(list(self._sessions.values()), check)
+        self._sweep.maybe_start(lambda: list(self._sessions.values()), partial(self._sweep_session, check))
 
-    def _sweep_some(self, sessions: list[Session], check: Callable[[Session], None]) -> None:
-        """Sweep a limited number of `sessions` in this iteration of the event loop, and schedule the rest."""
-        for session in sessions[:SWEPT_PER_TURN_MAX]:
-            if not session.closed:
-                session.sweep()
-                call_for(session, self._close_if_idle, session)
-                call_for(session, check, session)
-                call_for(session, self.caches.sweep, session)
-                if self._forwarder is not None:
-                    self._forwarder.review(session)
-        if len(sessions) > SWEPT_PER_TURN_MAX:
-            self._host.call_soon(partial(self._sweep_some, sessions[SWEPT_PER_TURN_MAX:], check))
+    def _sweep_session(self, check: Callable[[Session], None], session: Session) -> None:
+        if not session.closed:
+            session.sweep()
+            call_for(session, self._close_if_idle, session)
+            call_for(session, check, session)
+            call_for(session, self.caches.sweep, session)
+            if self._forwarder is not None:
+                self._forwarder.review(session)
 
     def _close_if_idle(self, session: Session) -> None:
         if self._forwarder is not None and not self._forwarder.pause_detector.may_forward:
@@ -121,13 +115,20 @@ class OpenSessions:
     def on_subscriptions_lost(self, session: Client) -> None:
         self._unsubscribed[session.id] = session
 
-    def renew_subscriptions(self, engine_of: Callable[[Client], tuple[OpensLanes, str | None]]) -> None:
-        """Restore all lost subscriptions and BCAST tracking. `engine_of` returns the target and the user name
-        for a client's new connection. The caller must ensure that the target is serving."""
-        sessions, self._unsubscribed = self._unsubscribed, {}
-        for session in sessions.values():
+    def renew_subscriptions(
+        self, engine_of: Callable[[Client], tuple[OpensLanes, str | None]], is_serving: Callable[[], bool]
+    ) -> None:
+        """Begin to restore the lost subscriptions and BCAST tracking. `engine_of` returns the target and the
+        user name for a client's new connection. That must work while `is_serving()` is true."""
+
+        def renew(number: int) -> None:
+            if not is_serving():
+                return
+            session = self._unsubscribed.pop(number)
             if not session.closed and session.subscriptions is not None and session.subscriptions.lost:
                 engine, user = engine_of(session)
-                renew = session.subscriptions.renew
-                call_for(session, renew, ContainedLanes(engine, session), user, session.protocol)
+                lanes = ContainedLanes(engine, session)
+                call_for(session, session.subscriptions.renew, lanes, user, session.protocol)
             session.renew_tracking()
+
+        self._renewal.maybe_start(lambda: list(self._unsubscribed), renew)

@@ -13,6 +13,7 @@ from contextlib import contextmanager
 from typing import Final
 
 from azimuth.cluster.front.clients.timers import Timers
+from azimuth.cluster.front.clients.work_budget import run_gradually
 from azimuth.cluster.front.session.abandonment import WAIT_US_MAX
 
 HOLDS_SHARED_STATE = False
@@ -122,5 +123,4 @@ class PauseDetector:
         self._on_deadline(self._alive_us + PAUSE_US)
         self._host.call_later(RENEW_US, self._on_timer)
         delayed, self._delayed = self._delayed, {}
-        for retry in delayed:
-            retry()
+        run_gradually(self._host, delayed, lambda retry: retry())

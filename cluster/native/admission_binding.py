@@ -116,6 +116,8 @@ class AdmissionBinding(Guarded):
         lib.admission_find(self._front, getattr(lib, f"SESSIONLESS_{which.name}"), ids)
         found = memoryview(take(ids[0])).cast("Q")
         lib.buffer_free(ids)
+        if which is SessionlessFilter.WITH_TIMEOUT:  # a noted client waits for Python, not Python for it
+            return sorted(number for number in found if not lib.client_find(self._front, number).noted)
         return sorted(found)
 
     @locked

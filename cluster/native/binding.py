@@ -11,6 +11,7 @@ import os
 import select
 import struct
 import sys
+from itertools import islice
 
 from azimuth.cluster.front.clients.memory_meter import GROWTH_BYTES_MIN
 from azimuth.cluster.front.native.admission import SessionlessFilter
@@ -52,6 +53,7 @@ from azimuth.cluster.native.calls import (
 from azimuth.cluster.native.lane_binding import LaneCalls, as_lost
 from azimuth.cluster.native.ledger_binding import LedgerBinding
 from azimuth.cluster.native.log_binding import HandoffLog
+from azimuth.cluster.native.new_clients import NewClients
 from azimuth.cluster.native.record_binding import NativeRecord
 from azimuth.cluster.native.table_binding import TableCalls
 from azimuth.cluster.native.upstream_binding import UpstreamBinding
@@ -99,6 +101,7 @@ class Front(HandoffLog, LaneCalls, TableCalls):
         self._clients: dict[int, Pointer] = {}  # those that Python must close
         self._records: dict[int, NativeRecord] = {}  # of the same clients
         self._client_tls: dict[int, object] = {}  # keeps alive what their wires point to
+        self._new_clients = NewClients(self._thread, self._front)
         self.admission = AdmissionBinding(self, self._clients, self._records, self._client_tls)
         self.upstreams = UpstreamBinding(self)
         self.ledger = LedgerBinding(self)
@@ -650,7 +653,7 @@ class Front(HandoffLog, LaneCalls, TableCalls):
     def take_events(self) -> list[ClientEvent]:
         events: list[ClientEvent] = []
         noted = ffi.addressof(self._thread.noted)
-        while len(events) < EVENTS_MAX and (client := lib.client_next(self._front, noted)):
+        for client in islice(self._new_clients.take_noted(noted), EVENTS_MAX):
             client.noted = False
             lib.admission_hand_over(self._front, client)
             has_input = _maybe_announce_input(self._front, client)
@@ -659,8 +662,14 @@ class Front(HandoffLog, LaneCalls, TableCalls):
         self._wake_for_order()
         if not size_of(self._thread.noted):  # otherwise leave the eventfd signalled
             self._hangups = self._thread.hangups
-            lib.thread_end_wakeup(self._thread)
+            if not self._new_clients.are_due:
+                lib.thread_end_wakeup(self._thread)
         return events
+
+    @locked
+    def has_new_clients(self) -> bool:
+        """Return whether `take_events` would continue with new clients that have had to wait."""
+        return self._new_clients.are_due
 
     def end_events(self) -> None:
         """Notify the C extension that Python has handled the client events from `take_events`.

@@ -32,7 +32,7 @@ from azimuth.cluster.native.calls import (
     take,
 )
 
-EVENTS_MAX = 64  # per `take_events` call, so the event loop is not starved
+EVENTS_MAX = 16  # per `take_events` call, so the event loop is not starved
 
 
 def _in_flight(upstream: Pointer) -> list[Pointer]:

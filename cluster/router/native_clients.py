@@ -55,8 +55,9 @@ class NativeClients:
             self._sessionless.forget_decisions()
         self._sessionless.repeat_logins_until(routes.login_lease_end_us)
         if version is not None and version != self._users_version:
+            if self._users_version is not None:  # before the first version, C has repeated no login
+                self._sessionless.open_all_gradually()
             self._users_version = version
-            self._sessionless.open_all_gradually()
 
     def follow_primaries(self, upstreams: Upstreams, *, has_shards: bool) -> None:
         """Pass the current primaries to C, and give sessions to the clients that use a former one."""

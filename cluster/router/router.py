@@ -22,7 +22,7 @@ from azimuth.cluster.front.clients.client_state import Client
 from azimuth.cluster.front.clients.close_reasons import CloseReason
 from azimuth.cluster.front.clients.memory_budget import MemoryBudget
 from azimuth.cluster.front.clients.wait_queue import HeldClients
-from azimuth.cluster.front.clients.work_budget import Turns
+from azimuth.cluster.front.clients.work_budget import RecurringPass, Turns, run_gradually
 from azimuth.cluster.front.commands.client_counts import OWN_FIELD, ClientCounts, forwarder_field
 from azimuth.cluster.front.lanes.arrival_order import ArrivalOrder
 from azimuth.cluster.front.lanes.lane import Blocking, ClientLane
@@ -132,7 +132,7 @@ class Router:
         self.memory_budget: MemoryBudget = self.open_sessions.memory_budget
         self.connection_limit = self.open_sessions.connection_limit
         self.sessionless = self.connection_limit.sessionless = SessionlessClients(
-            self.turns, host.call_soon, self._open_session_for, self._take_over, self._may_repeat_login
+            self.turns, host, self._open_session_for, self._take_over, self._may_repeat_login
         )
         self._native_clients = NativeClients(self.sessionless, routes, view.new_secret)
         self._token = view.token
@@ -140,7 +140,7 @@ class Router:
         self.login_checker = self.poller.login_checker
         self.login_links = LoginLinks(clock.now_us, routes, self.forwarder, self._adopt_link)
         self.tickets = ClientTickets(
-            host.now_us,
+            host,
             self.sessions,
             self.sessionless,
             routes,
@@ -179,7 +179,8 @@ class Router:
         )
         # Random, so that the clients of different routers have different ids at the nodes
         self._last_id = rng.choice(ROUTER_CLIENT_IDS[: len(ROUTER_CLIENT_IDS) // 2])
-        self._waiting = HeldClients(self._conditions)
+        self._waiting = HeldClients(host, self._conditions)
+        self._dismissal = RecurringPass(host)
         self._known_primaries: dict[ShardId, Primary] = {}
         self._known_shards: list[ShardId] = []
         self._outages_began_us: dict[ShardId, int] = {}  # of the shards that lack a primary
@@ -313,12 +314,15 @@ class Router:
         self._dismiss_sessions()
 
     def _dismiss_sessions(self, *, only_logged_in: bool = False) -> None:
-        self.sessionless.open_all()
-        for session in [one for one in self.sessions.values() if one.user or not only_logged_in]:
-            self._dismiss(session)
+        self.sessionless.open_all_gradually()
+        self._dismissal.maybe_start(
+            lambda: [one for one in self.sessions.values() if one.user or not only_logged_in], self._dismiss
+        )
 
     def _dismiss(self, session: Session) -> None:
         """Close a client's connection now if it is idle, and otherwise after its next reply."""
+        if session.closed:
+            return
         session.pipeline.dismiss()
         is_busy = session.replies or session.may_block or self.forwarder.has_commands_in_c(session)
         if not (is_busy or session.watched or "x" in session.flags):
@@ -354,8 +358,8 @@ class Router:
         if self._waiting:
             self._waiting.retry_due(now_us, may_time_out=True)
         open_sessions = self.open_sessions
-        if open_sessions.has_lost_subscriptions and self.forwarder.reachable_primary(self.routes.owner(None)):
-            open_sessions.renew_subscriptions(self._front_for_subscriptions)
+        if open_sessions.has_lost_subscriptions and self._takes_subscriptions():
+            open_sessions.renew_subscriptions(self._front_for_subscriptions, self._takes_subscriptions)
         if self.now_us() - self._swept_us >= SWEEP_US:
             self._swept_us = self.now_us()
             if self.poller.awaits_login and self.routes.lacks_primary:
@@ -366,6 +370,9 @@ class Router:
             open_sessions.sweep(self._connect_for_broadcasts, self._idle_timeout_s)
             if self.native_path is not None:
                 self.native_path.sweep()
+
+    def _takes_subscriptions(self) -> bool:
+        return self.forwarder.reachable_primary(self.routes.owner(None)) is not None
 
     @property
     def _has_work_for_ticks(self) -> bool:
@@ -462,14 +469,18 @@ class Router:
         if is_total and len(self._known_shards) <= 1 < len(self.routes.shards):
             self._log.info("pipeline_order_total", hint=_ORDER_HINT)
         self._known_shards = self.routes.shards
-        for session in list(self.sessions.values()):
-            held = session.subscriptions
-            is_notified = held is not None and covers_notifications(held.channels, held.patterns)
-            if is_notified or self.monitors.has(session) or session.tracking.is_redirected:
-                session.give_up(CloseReason.MESSAGES_MISSED)
-            else:
-                self.forwarder.review(session)
-                call_for(session, self._follow_primaries, session)
+        run_gradually(self._host, list(self.sessions.values()), self._follow_shards)
+
+    def _follow_shards(self, session: Session) -> None:
+        held = session.subscriptions
+        is_notified = held is not None and covers_notifications(held.channels, held.patterns)
+        if session.closed:
+            return
+        if is_notified or self.monitors.has(session) or session.tracking.is_redirected:
+            session.give_up(CloseReason.MESSAGES_MISSED)
+        else:
+            self.forwarder.review(session)
+            call_for(session, self._follow_primaries, session)
 
     def _on_primaries_changed(self) -> None:
         primaries = self.routes.primaries
@@ -483,8 +494,8 @@ class Router:
         self._ticks.hurry()
         self._forget_native_scripts()
         self.forwarder.on_tick()
-        for session in list(self.sessions.values()):
-            call_for(session, self._follow_primaries, session)
+        sessions = list(self.sessions.values())
+        run_gradually(self._host, sessions, lambda one: call_for(one, self._follow_primaries, one))
 
     def _follow_primaries(self, session: Session) -> None:
         """Connect a client of a sharded cluster to the new primaries, and resume its waiting commands."""

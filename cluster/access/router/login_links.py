@@ -11,6 +11,7 @@ connection for the client's commands.
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import partial
+from itertools import islice
 from typing import Final
 
 from azimuth.cluster.access.router.logins import ANSWER_US, Login
@@ -24,6 +25,7 @@ from azimuth.cluster.router.routing_table import RoutingTable
 
 HOLDS_SHARED_STATE = False
 
+GIVEN_UP_PER_TICK_MAX: Final = 64
 _FINAL_REPLIES: Final = (b"+", b"-WRONGPASS ")
 
 # Gives a session a link that has this record at its primary, and returns the callback for the link's loss
@@ -52,6 +54,7 @@ class LoginLinks:
         self._forwarder = forwarder
         self._adopt = adopt
         self._unanswered: dict[Session, _Attempt] = {}  # the oldest first
+        self._answered_us = 0  # when a primary last answered the oldest login
         self._accepted: dict[Session, _Attempt] = {}
 
     def maybe_open(
@@ -95,14 +98,20 @@ class LoginLinks:
                 _close(attempts.pop(session))
 
     def on_tick(self) -> None:
-        """Give up the links whose primary has not answered in time."""
+        """Give up some of the links whose primary has not answered in time. A primary that keeps answering
+        earlier logins is only busy, and another check would add to its work."""
         now_us = self.now_us()
-        for session in [one for one, attempt in self._unanswered.items() if now_us >= attempt.deadline_us]:
-            call_for(session, self._on_reply, session, b"")
+        if now_us >= self._answered_us + ANSWER_US:
+            oldest = islice(self._unanswered, GIVEN_UP_PER_TICK_MAX)
+            for session in [one for one in oldest if now_us >= self._unanswered[one].deadline_us]:
+                call_for(session, self._on_reply, session, b"")
 
     def _on_reply(self, session: Session, reply: bytes) -> None:
+        oldest = next(iter(self._unanswered), None)
         if (attempt := self._unanswered.pop(session, None)) is None:
             return
+        if reply and session is oldest:
+            self._answered_us = self.now_us()
         if reply[:1] == b"+":
             self._accepted[session] = attempt
         else:

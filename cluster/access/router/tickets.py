@@ -28,6 +28,8 @@ from azimuth.cluster.access.tickets.protocol import (
     ticket_in,
 )
 from azimuth.cluster.front.clients.close_reasons import CloseReason
+from azimuth.cluster.front.clients.timers import Timers
+from azimuth.cluster.front.clients.work_budget import run_gradually
 from azimuth.cluster.front.native.admission import NewLogin
 from azimuth.cluster.front.protocol.resp import OK, encode_command
 from azimuth.cluster.front.session.session import Session
@@ -67,7 +69,7 @@ class ClientTickets:
 
     def __init__(
         self,
-        now_us: Callable[[], int],
+        timers: Timers,
         sessions: Mapping[int, Session],
         sessionless: SessionlessClients,
         routes: RoutingTable,
@@ -75,9 +77,10 @@ class ClientTickets:
         links: LoginLinks,
         new_secret: Callable[[], bytes],
     ) -> None:
-        """Start without tickets. `now_us` must also advance while the router is paused. `new_secret` must
+        """Start without tickets. `timers` must also advance while the router is paused. `new_secret` must
         return an unpredictable word."""
-        self._now_us = now_us
+        self._timers = timers
+        self._now_us = timers.now_us
         self._sessions = sessions
         self._sessionless = sessionless
         self._routes = routes
@@ -221,9 +224,11 @@ class ClientTickets:
             batch = renewed[at : at + RENEWED_MAX]
             command = encode_command([RENEW, self._secret, b" ".join(one.ticket for one in batch)])
             self._checker.send(command, partial(self._on_renewed, batch))
-        for entry in missing:
-            request = [b"%d" % entry.client_id, self._digest]
-            self._checker.check(entry.login, partial(self._on_checked_again, entry), request)
+        run_gradually(self._timers, missing, self._check_again)
+
+    def _check_again(self, entry: _Entry) -> None:
+        request = [b"%d" % entry.client_id, self._digest]
+        self._checker.check(entry.login, partial(self._on_checked_again, entry), request)
 
     def _follow_native_logins(self, now_us: int) -> None:
         """Add the clients without a session that have stayed long enough, and drop those that have left."""

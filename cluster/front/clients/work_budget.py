@@ -9,15 +9,22 @@ The budget is refilled only when it is spent or work is waiting, not on each ite
 command in a few hundred waits for an empty iteration, which costs nothing.
 
 Work that cannot be divided may exceed the remaining budget. If it is large, `expect` announces it first.
+
+Work for each of many clients has no predictable cost, so `run_gradually` limits it by the clock. That also
+keeps the turns short in a process that gets only a part of a core.
 """
 
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator
+from functools import partial
 from typing import Final, Protocol
+
+from azimuth.cluster.front.clients.timers import Timers
 
 HOLDS_SHARED_STATE = True
 
 TURN_WORK: Final = 5_000
+SLICE_US: Final = 2_000  # of one `run_gradually` in one iteration
 LARGE_BYTES: Final = 2 << 20  # smaller work needs no `expect`
 BYTES_PER_WORK: Final = 128  # bytes that pass through a shard in one unit of work
 COMMAND_WORK: Final = 16  # the cost of the smallest command, including its reply
@@ -27,6 +34,36 @@ def work_of(arguments: int, size: int) -> int:
     """Estimate the cost of handling one command, in units of about a microsecond. `arguments` is its number
     of arguments, and `size` its length in bytes."""
     return COMMAND_WORK + (arguments >> 1) + (size >> 10)
+
+
+def run_gradually[Item](timers: Timers, items: Iterable[Item], action: Callable[[Item], object]) -> None:
+    """Call `action` with each of `items`: now for `SLICE_US`, and with the rest in later iterations of the
+    event loop. `items` must therefore be a copy, or a generator that tolerates changes."""
+    rest, end_us = iter(items), timers.now_us() + SLICE_US
+    for item in rest:
+        action(item)
+        if timers.now_us() >= end_us:
+            timers.call_later(0, partial(run_gradually, timers, rest, action))
+            return
+
+
+class RecurringPass:
+    """A pass over many clients that is due again and again. A busy process skips a pass while the last one
+    runs, so that passes do not pile up."""
+
+    def __init__(self, timers: Timers) -> None:
+        self._timers = timers
+        self._is_running = False
+
+    def maybe_start[Item](self, find: Callable[[], Iterable[Item]], action: Callable[[Item], object]) -> None:
+        """Do what `run_gradually` does with the items of `find()`, unless the last pass is still running."""
+        if not self._is_running:
+            self._is_running = True
+            run_gradually(self._timers, self._until_end(find()), action)
+
+    def _until_end[Item](self, items: Iterable[Item]) -> Iterator[Item]:
+        yield from items
+        self._is_running = False
 
 
 class Waiting(Protocol):
@@ -53,6 +90,12 @@ class Turns:
         self.left -= work
         if self.left <= 0:
             self._call()
+
+    def correct(self, left_before: int, elapsed_us: int) -> None:
+        """Spend the rest of the `elapsed_us` that some work has taken, if its estimate was too low. A login
+        or a new connection costs as much as many commands, and a throttled process is slow at everything."""
+        if (missing := min(elapsed_us, TURN_WORK) - (left_before - self.left)) > 0:
+            self.spend(missing)
 
     def wait(self, waiting: Waiting) -> None:
         """Defer work to a later iteration of the event loop. `waiting.take_turn` is called once, when work

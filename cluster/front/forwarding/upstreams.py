@@ -208,6 +208,8 @@ class Upstreams:
 
     def __init__(self, io: NativeIo) -> None:
         self.on_session_needed = Subscribers[[int]]()  # for a client whose upstream C has opened
+        self.on_forwarding_resumed = Subscribers[[]]()  # after a pause of the process
+        self._is_paused = True
         self._io = io
         self._core = io.core.upstreams
         self._dial_socket: Dial | None = None
@@ -301,6 +303,9 @@ class Upstreams:
     def forward_until(self, until_us: int) -> None:
         """Let C forward commands only before the time `until_us`. With 0, it forwards nothing."""
         self._core.forward_until(until_us)
+        was_paused, self._is_paused = self._is_paused, not until_us
+        if was_paused and until_us:
+            self.on_forwarding_resumed.notify()
 
     def confirm_turn(self) -> bool:
         """Return whether the data thread has had a turn since the last call, and request another turn."""

@@ -191,6 +191,7 @@ class NativePath:
         self.route = NativeRoute.PRIMARY  # valid unless `closed`
         self.upstreams = MultiplexedUpstreams(io, host.now_us)
         self.upstreams.on_session_needed.add(self._ensure_session)
+        self.upstreams.on_forwarding_resumed.add(self._wake_for_new_clients)
         self.users_without_transactions: frozenset[str] = frozenset()
         self.clients: dict[int, NativeClient] = {}  # by their ids in C
         self.sessionless: Sessionless | None = None
@@ -413,6 +414,10 @@ class NativePath:
         if not self._scheduled:
             self._scheduled = True
             self._host.call_soon(self._turn)
+
+    def _wake_for_new_clients(self) -> None:
+        if self.core.has_new_clients():
+            self.wake()
 
     def _turn(self) -> None:
         self._scheduled = False

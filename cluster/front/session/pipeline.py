@@ -167,7 +167,9 @@ class Pipeline:
         if self.stall not in (None, Stall.BORROWED):
             return
         self.stall = None
-        self._host.turns.expect(self.commands.buffered)
+        turns = self._host.turns
+        turns.expect(self.commands.buffered)
+        left, began_us = turns.left, self._host.now_us()
         if self._is_dismissed and not self._client.closed:
             self._output.cork(True)
         while self._is_running:
@@ -189,6 +191,7 @@ class Pipeline:
             self._start(command)
         if self._is_dismissed and not self._client.closed and self.stall not in (Stall.CLOSING, Stall.DRAIN):
             self._output.cork(False)
+        turns.correct(left, self._host.now_us() - began_us)
         self.update_reading()
         self.report_progress()
 

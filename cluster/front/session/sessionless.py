@@ -9,14 +9,15 @@ So code that loops over the sessions may ignore these clients if it looks for su
 commands in Python. Other code must first open the sessions that it needs.
 """
 
-from collections.abc import Callable, Mapping
-from functools import partial
+from collections import OrderedDict
+from collections.abc import Callable, Iterator, Mapping
 from typing import Final
 
 from azimuth.cluster.errors import ReplyError
 from azimuth.cluster.front.clients.client_errors import call_for
 from azimuth.cluster.front.clients.client_record import RecordFields
-from azimuth.cluster.front.clients.work_budget import Turns
+from azimuth.cluster.front.clients.timers import Timers
+from azimuth.cluster.front.clients.work_budget import RecurringPass, Turns
 from azimuth.cluster.front.native.admission import (
     KnownHost,
     NewLogin,
@@ -29,7 +30,6 @@ from azimuth.cluster.front.session.host import Transport
 from azimuth.cluster.front.session.native_client import SessionOwner, ThreadClient
 from azimuth.cluster.front.session.session import Session
 
-OPENED_PER_TURN_MAX: Final = 128  # by a sweep
 WORK_BYTES_PER_SESSION: Final = 8192  # to request a grace period for opening many (node/grace.py)
 
 
@@ -39,7 +39,7 @@ class SessionlessClients:
     def __init__(
         self,
         turns: Turns,
-        call_soon: Callable[[Callable[[], None]], None],
+        timers: Timers,
         create_session: Callable[[Transport, SessionlessClient], Session],
         take_over: Callable[[Session, SessionlessClient], None],
         may_repeat_login: Callable[[Session], bool],
@@ -55,7 +55,8 @@ class SessionlessClients:
         self._take_over = take_over
         self._on_opened: dict[int, Callable[[Session], None]] = {}  # by the client's id in C; called once
         self._turns = turns
-        self._call_soon = call_soon
+        self._opening = RecurringPass(timers)
+        self._to_open: OrderedDict[int, None] = OrderedDict()  # by their ids in C
         self._create_session = create_session
         self._native_path: NativePath | None = None
         self._owner: SessionOwner | None = None
@@ -219,16 +220,17 @@ class SessionlessClients:
         self._open_gradually(self._find(SessionlessFilter.WITH_TIMEOUT))
 
     def _open_gradually(self, numbers: list[int]) -> None:
-        for number in numbers[:OPENED_PER_TURN_MAX]:
-            self.open_session(number)
-        if len(numbers) > OPENED_PER_TURN_MAX:
-            self._call_soon(partial(self._open_gradually, numbers[OPENED_PER_TURN_MAX:]))
+        self._to_open |= dict.fromkeys(numbers)
+        self._opening.maybe_start(self._take_to_open, self.open_session)
+
+    def _take_to_open(self) -> Iterator[int]:
+        while self._to_open:
+            yield self._to_open.popitem(last=False)[0]
 
     def _find(self, which: SessionlessFilter) -> list[int]:
         return self._native_path.core.admission.find(which) if self._native_path and len(self) else []
 
     def _open(self, numbers: list[int]) -> None:
-        if len(numbers) > OPENED_PER_TURN_MAX:
-            self._turns.expect(len(numbers) * WORK_BYTES_PER_SESSION)
+        self._turns.expect(len(numbers) * WORK_BYTES_PER_SESSION)
         for number in numbers:
             self.open_session(number)

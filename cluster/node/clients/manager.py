@@ -211,7 +211,7 @@ class Clients(Part):
         self.connection_limit = self.open_sessions.connection_limit
         self.sessionless = SessionlessClients(
             turns,
-            host.call_soon,
+            host,
             self._open_session_for,
             self._take_over,
             lambda session: not session.login_ends_us,
@@ -221,7 +221,7 @@ class Clients(Part):
             context, sessions, self.sessionless, self._pause, lanes, self.memory_budget, process_facts
         )
         self.errors = self.info.errors
-        self._waiting = HeldClients(self._conditions)
+        self._waiting = HeldClients(host, self._conditions)
         self._no_timeout_until_us = 0  # waiting commands do not time out while clients are unblocked or held
         self._unblock_queue = UnblockQueue(
             sessions, lambda: lanes.shared(self._local_route, 2, None), self._on_unblocked
@@ -759,7 +759,7 @@ class Clients(Part):
             self._context.lose_lanes()
             # A follower's tickets need a confirmation, which would come too late at a change of users.
             if len(self.sessionless) and self._tickets.forwards_logins:
-                self._context.host.call_soon(self.sessionless.open_all)
+                self._context.host.call_soon(self.sessionless.open_all_gradually)
         elif self._context.replica.draining_to is not None:
             self.unblock_for_failover()
         if serving not in (Serving.PROMOTING, Serving.PRIMARY):
@@ -775,7 +775,7 @@ class Clients(Part):
 
     def on_tick(self, now_us: int) -> None:
         if self.open_sessions.has_lost_subscriptions and self._takes_subscriptions:
-            self.open_sessions.renew_subscriptions(self.lanes.engine_of)
+            self.open_sessions.renew_subscriptions(self.lanes.engine_of, lambda: self._takes_subscriptions)
         if self._waiting:
             if self._context.moves.has_limited_hold:
                 self._no_timeout_until_us = now_us + self._context.settings.unavailable_wait_us

@@ -11,18 +11,20 @@ import os
 import socket
 import ssl
 import sys
-from collections import Counter, OrderedDict
+from collections import Counter, OrderedDict, deque
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
+from itertools import count
 from typing import Any, Protocol
 
 from azimuth.cluster.errors import ConfigError
-from azimuth.cluster.runtime.net.tls_layer import Tls, TlsLayer
+from azimuth.cluster.runtime.net.tls_layer import READ_BYTES, Tls, TlsLayer
 from azimuth.cluster.types import Log, Subscribers
 
 BACKLOG = 4096  # Linux's default limit. A client whose connection does not fit waits for a second
-TLS_HANDSHAKE_S = 10.0
+# As long as a login may take. In a burst, the clients' machines are as short of CPU time as this process.
+TLS_HANDSHAKE_S = 60.0
 LAST_HANDSHAKES_S = 1.0
 HANDSHAKE_GRACE_S = 1.0  # at the connection limit, an older TLS handshake gives way to a new connection
 # Like Valkey's tcp-keepalive of 300: three probes after 300 s of silence.
@@ -31,9 +33,8 @@ INHERITS_OPTIONS = sys.platform == "linux"  # an accepted socket has the TCP opt
 UNIX_PEER = ("localhost", 0)  # the address of a client on a Unix socket
 NO_DESCRIPTOR_PAUSE_S = 0.1
 ACCEPTED_A_ROUND = 16  # per turn of the event loop, so that a burst of clients does not delay heartbeats
-# The same for TLS, because accepted clients can all send their next message at once. A handshake has two
-# steps, and a waiting step runs two turns after another, so this keeps up with the accepted clients.
-HANDSHAKE_STEPS_A_ROUND = 4 * ACCEPTED_A_ROUND
+# The same for TLS. A handshake has two steps, and the first takes about a millisecond.
+HANDSHAKE_STEPS_A_ROUND = 4
 
 
 def prepare(connection: socket.socket) -> None:
@@ -67,6 +68,44 @@ class OtherAcceptor(Protocol):
         """Stop accepting. Returns the descriptor and the host:port of a client that is accepted but not
         admitted, or None."""
         ...
+
+
+class _HandshakeSteps:
+    """The queue of the TLS handshakes whose next message has arrived.
+
+    Only a few continue in each turn of the event loop. Those that have begun come first, so that clients get
+    through one after another instead of all at the end.
+    """
+
+    def __init__(self) -> None:
+        self.per_turn = HANDSHAKE_STEPS_A_ROUND
+        self._loop = asyncio.get_running_loop()
+        self._begun, self._new = deque[asyncio.Future[None]](), deque[asyncio.Future[None]]()
+
+    async def receive(self, connection: socket.socket, *, has_begun: bool) -> bytes:
+        """Return the next input from `connection` when it is that handshake's turn. Raises OSError."""
+        while True:
+            turn, descriptor = self._loop.create_future(), connection.fileno()
+            self._loop.add_reader(descriptor, self._on_readable, descriptor, turn, has_begun)
+            try:
+                await turn
+            finally:
+                self._loop.remove_reader(descriptor)
+            with suppress(BlockingIOError):
+                return connection.recv(READ_BYTES)
+
+    def _on_readable(self, descriptor: int, turn: asyncio.Future[None], has_begun: bool) -> None:
+        self._loop.remove_reader(descriptor)
+        if not (self._begun or self._new):
+            self._loop.call_soon(self._continue_some)
+        (self._begun if has_begun else self._new).append(turn)
+
+    def _continue_some(self) -> None:
+        for _ in range(min(self.per_turn, len(self._begun) + len(self._new))):
+            if not (turn := (self._begun or self._new).popleft()).cancelled():
+                turn.set_result(None)
+        if self._begun or self._new:
+            self._loop.call_soon(self._continue_some)
 
 
 class Listener:
@@ -106,7 +145,7 @@ class Listener:
         self.on_accept_failed = Subscribers[[]]()  # for lack of descriptors or memory, at each retry
         self._arriving: Counter[str] = Counter()
         self._tasks: OrderedDict[asyncio.Task[None], float] = OrderedDict()  # with their start times
-        self._handshake_steps = asyncio.Semaphore(HANDSHAKE_STEPS_A_ROUND)
+        self._handshake_steps = _HandshakeSteps()
         self._loop = asyncio.get_running_loop()
         self._watch()
 
@@ -140,8 +179,7 @@ class Listener:
         self._listening.close()
         for connection, address in waiting:
             self._take(connection, *address[:2])
-        for _ in self._tasks:  # no handshake may wait for another now
-            self._handshake_steps.release()
+        self._handshake_steps.per_turn += len(self._tasks)  # no handshake may wait for another now
         if self._tasks:
             await asyncio.wait(list(self._tasks), timeout=LAST_HANDSHAKES_S)
         self.close()
@@ -231,9 +269,12 @@ class Listener:
         make = self._make_protocol
         try:
             if self._context is not None:
-                tls = Tls(self._context())
+                tls, steps = Tls(self._context()), count()
                 async with asyncio.timeout(TLS_HANDSHAKE_S):
-                    await tls.handshake(connection, self._handshake_steps)
+                    await tls.handshake(
+                        connection,
+                        lambda: self._handshake_steps.receive(connection, has_begun=next(steps) > 0),
+                    )
                 if not self._admits(host):  # the allowlist changed during the handshake
                     connection.close()
                     return

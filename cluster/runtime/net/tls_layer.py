@@ -7,6 +7,7 @@ All state is in an `ssl.SSLObject` that reads and writes memory buffers. The C e
 import asyncio
 import socket
 import ssl
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 from typing import Any, cast
@@ -42,10 +43,12 @@ class Tls:
             connection = native.core.create_tls(wrap_bio)
             self.object, self.for_core = connection.owner, connection
 
-    async def handshake(self, connection: socket.socket, steps: asyncio.Semaphore | None = None) -> None:
+    async def handshake(
+        self, connection: socket.socket, receive: Callable[[], Awaitable[bytes]] | None = None
+    ) -> None:
         """Perform the TLS handshake on `connection`. Raises OSError. The caller must apply a timeout.
 
-        Handshakes that share `steps` process at most that many messages in one turn of the event loop.
+        `receive()`, if given, must return the next input from `connection`.
         """
         loop = asyncio.get_running_loop()
         while True:
@@ -59,13 +62,10 @@ class Tls:
                     await loop.sock_sendall(connection, output)
             if is_over:
                 return
-            received = await loop.sock_recv(connection, READ_BYTES)
+            received = await (loop.sock_recv(connection, READ_BYTES) if receive is None else receive())
             if not received:
                 raise ConnectionResetError("closed during the TLS handshake")
             self._incoming.write(received)
-            if steps is not None:
-                await steps.acquire()
-                loop.call_soon(steps.release)
 
     def decrypt(self, data: bytes) -> bytes:
         """Decrypt the received bytes `data`, and return all plaintext that is now available. Sets `has_ended`

@@ -6,8 +6,10 @@ import ssl
 from collections import Counter
 from contextlib import ExitStack, closing, suppress
 
+from azimuth.cluster.control import certificates
 from azimuth.cluster.runtime.net.listener import HANDSHAKE_STEPS_A_ROUND, KEEPALIVE, Listener, bind, listen
 from azimuth.cluster.types import NullLog
+from tests.system.security.planned_nodes import planned
 
 
 async def test_pending_tls_handshakes_are_limited(monkeypatch) -> None:
@@ -81,6 +83,46 @@ async def test_simultaneous_tls_handshakes_are_spread_over_turns_of_the_event_lo
 
 async def test_tls_handshakes_do_not_wait_for_each_other_when_the_listener_closes() -> None:
     assert await most_hellos_in_one_turn(is_closing=True) > HANDSHAKE_STEPS_A_ROUND
+
+
+async def test_half_finished_tls_handshake_comes_before_new_ones(tmp_path) -> None:
+    count, events = 10 * HANDSHAKE_STEPS_A_ROUND, []
+    certificates.ensure_certificates(tmp_path, planned())
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(tmp_path / "0001-001.crt", tmp_path / "0001-001.key")
+    context.sni_callback = lambda *_: events.append("hello")
+    listening = socket.create_server(("127.0.0.1", 0), backlog=count + 1)
+
+    def adopt(connection, address, tls) -> bool:
+        events.append("done")
+        connection.close()
+        return False
+
+    listener = Listener(listening, asyncio.Protocol, lambda *_: "", lambda: context, NullLog(), adopt)
+    trusting = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    trusting.check_hostname, trusting.verify_mode = False, ssl.CERT_NONE
+    incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+    tls, loop = trusting.wrap_bio(incoming, outgoing), asyncio.get_running_loop()
+    with closing(listener), ExitStack() as stack:
+        first, *others = [
+            stack.enter_context(socket.create_connection(listening.getsockname())) for _ in range(count + 1)
+        ]
+        first.setblocking(False)
+        async with asyncio.timeout(30):
+            while listener.handshakes <= count:
+                await asyncio.sleep(0)
+            while tls.version() is None:
+                with suppress(ssl.SSLWantReadError):
+                    tls.do_handshake()
+                if tls.version() is None:
+                    first.sendall(outgoing.read())
+                    incoming.write(await loop.sock_recv(first, 1 << 16))
+            for other in others:
+                other.sendall(client_hello())
+            first.sendall(outgoing.read())
+            while len(events) < count + 2:
+                await asyncio.sleep(0)
+    assert events.index("done") <= 1 + 2 * HANDSHAKE_STEPS_A_ROUND
 
 
 async def test_client_that_is_not_admitted_is_disconnected_unread() -> None:

@@ -1,0 +1,70 @@
+"""A burst of new clients reaches Python a few at a time, behind the connected ones, and C repeats its login."""
+
+import pytest
+
+from azimuth.cluster import native
+from azimuth.cluster.front.session.abandonment import WAIT_US_MAX
+from tests.node.plain_world import PlainWorld
+from tests.router.multiplexed_world import MultiplexingRouter
+from tests.router.router_world import SECOND, RouterClient, set_passwords
+
+pytestmark = [pytest.mark.ci, pytest.mark.skipif(native.core is None, reason="the native path is not built")]
+
+CLIENTS = 200
+SESSION_US = 1_000
+
+
+class Storm:
+    """A router with a connected client. Each new session takes time, as on a real machine."""
+
+    def __init__(self, monkeypatch) -> None:
+        self.world = world = PlainWorld(seed=2)
+        set_passwords(world, app="secret", reader="other")
+        self.front = MultiplexingRouter(world)
+        self.router = router = self.front.router
+        self.quiet = self.front.client()
+        assert self.quiet.pipeline(("AUTH", "reader", "other"), ("GET", "k")) == [b"OK", None]
+        world.run(SECOND)
+        assert self.front.client().call("AUTH", "reader", "other") == b"OK"  # so that C admits the host
+        add_session, self.opened_before = router._add_session, router.sessions_opened
+
+        def add_slowly(*arguments):
+            world.now += SESSION_US
+            return add_session(*arguments)
+
+        monkeypatch.setattr(router, "_add_session", add_slowly)
+
+    def begin(self) -> list[RouterClient]:
+        """Connect the clients, and put their input into their sockets before the router runs again."""
+        clients = [self.front.client() for _ in range(CLIENTS)]
+        for number, client in enumerate(clients):
+            client.send_all(("AUTH", "app", "secret"), ("INCR", number))
+        return clients
+
+    @property
+    def sessions(self) -> int:
+        return self.router.sessions_opened - self.opened_before
+
+
+def test_most_clients_of_a_burst_with_an_unknown_login_need_no_session(monkeypatch):
+    storm = Storm(monkeypatch)
+    clients = storm.begin()
+    storm.world.run_until(lambda: all(len(one.replies) == 2 for one in clients))
+    assert all(one.replies == [b"OK", 1] for one in clients) and storm.sessions < CLIENTS // 2
+
+
+def test_connected_client_overtakes_a_burst_of_logins(monkeypatch):
+    storm = Storm(monkeypatch)
+    storm.begin()
+    assert storm.quiet.call("CLIENT", "GETNAME") is None and storm.sessions < CLIENTS // 4
+
+
+def test_client_that_leaves_after_a_long_wait_in_the_burst_has_no_effect(monkeypatch):
+    storm = Storm(monkeypatch)
+    monkeypatch.setattr("azimuth.cluster.native.new_clients.NEW_CLIENTS_MAX", 1)
+    monkeypatch.setattr(storm.router.sessionless, "may_repeat_login", lambda session: False)
+    monkeypatch.setattr(f"{__name__}.SESSION_US", 2 * WAIT_US_MAX // CLIENTS)
+    *others, last = storm.begin()
+    last.connection.end_of_input()
+    storm.world.run_until(lambda: last.closed and all(len(one.replies) == 2 for one in others))
+    assert storm.quiet.pipeline(("GET", CLIENTS - 2), ("GET", CLIENTS - 1)) == [b"1", None]
