@@ -11,7 +11,7 @@ from dataclasses import replace
 from functools import partial
 from typing import NamedTuple
 
-from azimuth.cluster.live.bench.azimuth import PausedCluster, our_cluster
+from azimuth.cluster.live.bench.azimuth import OurCluster, PausedCluster, our_cluster
 from azimuth.cluster.live.bench.baselines import client, durable_valkey, plain_valkey
 from azimuth.cluster.live.bench.errors import BenchError
 from azimuth.cluster.live.bench.load import Load
@@ -62,12 +62,15 @@ class _Opening(NamedTuple):
 
 
 def measure_connections(run: Run) -> list[Result]:
-    """Compare the time to open and log in CONNECTIONS connections, and their memory. Only the first round
-    shows the memory, because later ones reuse it."""
+    """Compare the time to open and log in CONNECTIONS connections at a router that has just started, and
+    their memory. Only the first round shows the memory, because later ones reuse that of the nodes."""
     with _router_and_valkey(CONNECTIONS) as (ours, valkey):
-        sides = [partial(ours.measure, _open_connections), partial(_open_connections, valkey)]
+        at_new_router = partial(
+            PausedCluster(ours).measure, lambda side: _open_connections(_new_router(ours))
+        )
+        sides = [at_new_router, partial(_open_connections, valkey)]
         rounds = run.alternate("connections", sides)
-    work = f"{CONNECTIONS:,} connections through a router with TLS and a user"
+    work = f"{CONNECTIONS:,} connections through a new router with TLS and a user"
     times = [(mine.seconds, peer.seconds) for mine, peer in rounds]
     memory = [tuple(one.kb_each for one in rounds[0])]
     return [
@@ -79,7 +82,8 @@ def measure_connections(run: Run) -> list[Result]:
 def measure_fan_out(run: Run) -> list[Result]:
     """Compare the time to deliver bursts of messages to SUBSCRIBERS subscribers."""
     with _router_and_valkey(SUBSCRIBERS) as (ours, valkey):
-        rounds = run.alternate("fan-out", [partial(ours.measure, _fan_out), partial(_fan_out, valkey)])
+        sides = [partial(PausedCluster(ours).measure, _fan_out), partial(_fan_out, valkey)]
+        rounds = run.alternate("fan-out", sides)
     messages = BURSTS * MESSAGES_PER_BURST
     work = f"{messages} messages to {SUBSCRIBERS} subscribers of a router with TLS and a user"
     return [compared("fan-out", work, "s", 2, False, valkey.name, rounds)]
@@ -92,22 +96,29 @@ def _reserve_descriptors(connections: int) -> None:
 
 
 @contextmanager
-def _router_and_valkey(connections: int) -> Iterator[tuple[PausedCluster, Side]]:
+def _router_and_valkey(connections: int) -> Iterator[tuple[OurCluster, Side]]:
     """Start and yield a cluster behind its router, and a Valkey with the same user."""
     _reserve_descriptors(connections)
     with secure_router() as ours, plain_valkey(find_engine(None)) as valkey:
         with client(valkey.port) as admin:
             admin.execute_command("ACL", "SETUSER", USER, "on", f">{PASSWORD}", "~*", "&*", "+@all")
-        yield PausedCluster(ours), replace(valkey, users=ours.users)
+        yield ours, replace(valkey, users=ours.users)
+
+
+def _new_router(ours: OurCluster) -> Side:
+    """Restart the router, so that it knows no login, as after the failure of a zone."""
+    assert ours.router is not None
+    ours.router.kill()
+    ours.router.start(lambda: True)
+    return ours.side()
 
 
 def _open_connections(side: Side) -> _Opening:
     pids = [pid for role in side.processes.values() for pid in role]
-    with _logged_in(side, 1, encode(b"SET", b"key", b"1"), _OK):
-        bytes_before, began = memory_bytes(pids), time.perf_counter()
-        with _logged_in(side, CONNECTIONS, encode(b"GET", b"key"), b"$1\r\n1\r\n"):
-            seconds = time.perf_counter() - began
-            return _Opening(seconds, (memory_bytes(pids) - bytes_before) / CONNECTIONS / 1000)
+    bytes_before, began = memory_bytes(pids), time.perf_counter()
+    with _logged_in(side, CONNECTIONS, encode(b"GET", b"missing"), b"$-1\r\n"):
+        seconds = time.perf_counter() - began
+        return _Opening(seconds, (memory_bytes(pids) - bytes_before) / CONNECTIONS / 1000)
 
 
 def _fan_out(side: Side) -> float:
