@@ -35,6 +35,7 @@ from azimuth.cluster.front.protocol import command_table
 from azimuth.cluster.front.protocol.channel_patterns import covers_notifications
 from azimuth.cluster.front.protocol.command_table import CommandSpec, CommandTable
 from azimuth.cluster.front.session.client_command import ask_leader_too
+from azimuth.cluster.front.session.client_list import begin_listing
 from azimuth.cluster.front.session.host import Route, SharedServerState, Transport
 from azimuth.cluster.front.session.local_commands import CONNECTION_ANSWERS
 from azimuth.cluster.front.session.outage_wait import Outages
@@ -165,6 +166,7 @@ class Router:
             is_unavailable=self._is_unavailable,
             routes_to_shards=lambda: self.table is not None and not self._is_plain,
             slot_of=first_slot,
+            list_clients=lambda client, args: begin_listing(self.sessions[client.id], args, self),
             caches=self.open_sessions.caches,
             on_record_changed=self.zone_reads.on_record_changed,
             may_read_ahead=self._may_read_ahead,

@@ -1,8 +1,9 @@
-"""A burst of new clients reaches Python a few at a time, behind the connected ones, and C repeats its login."""
+"""A burst of new clients reaches Python a few at a time, behind the connected clients."""
 
 import pytest
 
 from azimuth.cluster import native
+from azimuth.cluster.front.session import client_list
 from azimuth.cluster.front.session.abandonment import WAIT_US_MAX
 from tests.node.plain_world import PlainWorld
 from tests.router.multiplexed_world import MultiplexingRouter
@@ -68,3 +69,23 @@ def test_client_that_leaves_after_a_long_wait_in_the_burst_has_no_effect(monkeyp
     last.connection.end_of_input()
     storm.world.run_until(lambda: last.closed and all(len(one.replies) == 2 for one in others))
     assert storm.quiet.pipeline(("GET", CLIENTS - 2), ("GET", CLIENTS - 1)) == [b"1", None]
+
+
+@pytest.mark.parametrize("at_router", [True, False], ids=["router", "primary"])
+def test_other_clients_are_served_while_many_clients_are_listed(monkeypatch, at_router):
+    storm = Storm(monkeypatch)
+    clients = storm.begin()
+    storm.world.run_until(lambda: all(len(one.replies) == 2 for one in clients))
+    lister, other = (
+        RouterClient(storm.world, storm.front if at_router else storm.world.primary()) for _ in "ab"
+    )
+    assert lister.call("AUTH", "app", "secret") == other.call("AUTH", "app", "secret") == b"OK"
+    assert lister.call("GET", "k") is None
+    described, describe = [], client_list.describe
+    monkeypatch.setattr(client_list, "describe", lambda *words: described.append(1) or describe(*words))
+    lister.send_all(("CLIENT", "LIST", "USER", "app"))
+    storm.world.run_until(lambda: bool(described))
+    assert other.call("CLIENT", "GETNAME") is None and len(described) < CLIENTS
+    storm.world.run_until(lambda: len(lister.replies) == 3)
+    ids = [int(line.split()[0][3:]) for line in lister.replies[2].splitlines()]
+    assert ids == sorted(set(ids)) and len(ids) == CLIENTS + 2

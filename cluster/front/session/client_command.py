@@ -18,7 +18,7 @@ from azimuth.cluster.front.protocol.resp import (
     encode_verbatim,
     strict_integer,
 )
-from azimuth.cluster.front.session.client_list import ClientsView, Listed, Selection, merge_lines, own_lines
+from azimuth.cluster.front.session.client_list import ClientsView, Listed, Selection, merge_lines, own_listing
 from azimuth.cluster.front.session.client_list import describe as describe
 from azimuth.cluster.front.session.recorded_client import recorded_clients
 from azimuth.cluster.front.session.session import Session
@@ -100,11 +100,12 @@ def ask_leader_too(session: Session, args: list[bytes], view: ClientsView) -> tu
     Used when all nodes forward their clients' commands to the leader, so that the leader also knows the
     clients of other nodes.
     """
-    local_ids = {one.client_id for one in _connections(view)}  # other clients have no link to the leader
     if args[1].lower() == b"list":
         selection = Selection(args[2:], view, skip_me=False)
-        merged = partial(merge_lines, own_lines(session, selection, view), local_ids, selection)
+        listing = own_listing(session, args, view)
+        merged = partial(merge_lines, listing.lines, listing.ids, selection)
         return encode_command([*args[:2], *selection.link_words]), partial(change_text, change=merged)
+    local_ids = {one.client_id for one in _connections(view)}  # other clients have no link to the leader
     if len(args) == 3:
         ended = _at_address(args[2], view)
     else:
@@ -145,8 +146,8 @@ def client(session: Session, args: list[bytes], view: ClientsView) -> bytes:
         case b"info":
             return encode_verbatim(describe(session, view, asker=session) + b"\n", session.protocol)
         case b"list":
-            lines = own_lines(session, Selection(args[2:], view, skip_me=False), view)
-            return encode_verbatim(b"".join(lines.values()), session.protocol)
+            lines = own_listing(session, args, view).lines
+            return encode_verbatim(b"".join(lines[one] for one in sorted(lines)), session.protocol)
         case b"kill":
             return kill(session, args[2:], view)
         case b"reply":

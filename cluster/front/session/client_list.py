@@ -5,7 +5,7 @@ buffers and file descriptors, show a constant. A forwarded client has several co
 (client_links.py) or at several shards. It gets one line, and the filters apply to that line.
 """
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Final, NamedTuple, Protocol
 
 from azimuth.cluster.access.node_tokens import ROUTER_CLIENT_IDS
@@ -15,9 +15,14 @@ from azimuth.cluster.front.native.path import NativePath
 from azimuth.cluster.front.protocol.command_table import as_error_text
 from azimuth.cluster.front.protocol.resp import strict_integer
 from azimuth.cluster.front.session.client_links import links_by_client
-from azimuth.cluster.front.session.host import SharedServerState
+from azimuth.cluster.front.session.host import Listing, SharedServerState
 from azimuth.cluster.front.session.memory_usage import memory_usage
-from azimuth.cluster.front.session.recorded_client import RecordedClient, recorded_clients
+from azimuth.cluster.front.session.node_commands import LINE_WORK
+from azimuth.cluster.front.session.recorded_client import (
+    RecordedClient,
+    each_recorded_client,
+    recorded_clients,
+)
 from azimuth.cluster.front.session.session import Session
 
 _FLAGS: Final = b"OSMPxbtRBdcuAUreTIN"
@@ -26,7 +31,6 @@ _TYPES: Final = ("normal", "pubsub", "master", "primary", "replica", "slave")
 _CAPABILITIES: Final = b"r"
 FILTER_WORK: Final = 4  # per client (front/clients/work_budget.py)
 RECORD_WORK: Final = 30  # to read the record of a client without a session
-LINE_WORK: Final = 50
 # How the numbers of a client's connections are combined. Other fields come from the first connection.
 _COMBINED: Final[dict[bytes, Callable[[Iterable[int]], int]]] = {
     b"idle": min,
@@ -306,21 +310,24 @@ class Selection:
 
     def own_clients(self, caller: Session) -> dict[int, Sequence[Listed]]:
         """Return the connections of the matching clients of this node or router, by client ID."""
-        view, ids, filters = self._view, self._ids, self._filters.values()
+        view = self._view
         clients: dict[int, Sequence[Listed]] = {
             one.client_id: [one] for one in recorded_clients(view.native_path, view.sessions)
         }
         view.turns.spend(FILTER_WORK * len(view.sessions) + RECORD_WORK * len(clients))
         clients.update(links_by_client(view.sessions.values()))
-        return {
-            number: links
-            for number, links in sorted(clients.items())
-            if (number != caller.client_id or not self._skips_caller)
+        return {number: links for number, links in sorted(clients.items()) if self.matches(caller, links)}
+
+    def matches(self, caller: Session, links: Sequence[Listed]) -> bool:
+        """Return whether the client with the connections `links` passes all filters."""
+        number, ids = links[0].client_id, self._ids
+        return (
+            (number != caller.client_id or not self._skips_caller)
             and (b"ID" not in ids or number in ids[b"ID"])
             and number not in ids.get(b"NOT-ID", ())
-            and all(matches(links[0]) for matches in filters)
-            and (not self._activity_filters or self._admits(_activity_of(links, view)))
-        }
+            and all(matches(links[0]) for matches in self._filters.values())
+            and (not self._activity_filters or self._admits(_activity_of(links, self._view)))
+        )
 
     def admits_line(self, line: bytes) -> bool:
         """Return whether a client's line passes the filters that are not in `link_words`."""
@@ -344,14 +351,36 @@ def _activity_of(links: Sequence[Listed], view: ClientsView) -> _Activity:
 # -- one line for each client ------------------------------------------------------------------------------
 
 
-def own_lines(caller: Session, selection: Selection, view: ClientsView) -> dict[int, bytes]:
-    """Return the lines of the matching clients of this node or router, by ascending client ID."""
-    shown = selection.own_clients(caller)
-    view.turns.spend(LINE_WORK * len(shown))
-    return {
-        number: _as_one_line([describe(link, view, caller) for link in links]) + b"\n"
-        for number, links in shown.items()
-    }
+def begin_listing(caller: Session, args: list[bytes], view: ClientsView) -> Listing:
+    """Begin to list the clients of this node or router for the CLIENT LIST `args`. Raises Err if a filter is
+    invalid."""
+    selection = Selection(args[2:], view, skip_me=False)
+
+    def add(links: Sequence[Listed]) -> None:
+        listing.ids.add(number := links[0].client_id)
+        if selection.matches(caller, links):
+            listing.lines[number] = _as_one_line([describe(link, view, caller) for link in links]) + b"\n"
+
+    def steps() -> Iterator[None]:
+        for client in each_recorded_client(view.native_path, view.sessions):
+            add([client])
+            yield
+        for links in links_by_client(view.sessions.values()).values():  # with those that have just got one
+            if links := [link for link in links if not link.closed]:
+                add(links)
+                yield
+
+    listing = Listing(args, steps(), set(), {})
+    return listing
+
+
+def own_listing(caller: Session, args: list[bytes], view: ClientsView) -> Listing:
+    """Return the complete listing for the CLIENT LIST `args`, which may have begun while it waited."""
+    listing, caller.node_commands.listing = caller.node_commands.listing, None
+    if listing is None or listing.args is not args:
+        listing = begin_listing(caller, args, view)
+    view.turns.spend(LINE_WORK * sum(1 for _ in listing.steps))
+    return listing
 
 
 def merge_lines(

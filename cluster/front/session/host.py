@@ -5,11 +5,11 @@ The host is a node or a router. It routes commands and knows all clients, while 
 """
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
 from enum import Enum
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
 from azimuth.cluster.az.topology import Topology
 from azimuth.cluster.engine.protocol import OpensLanes
@@ -40,6 +40,15 @@ from azimuth.cluster.front.session.slow_log import SlowClients
 from azimuth.cluster.front.settlement.protocol import Query
 from azimuth.cluster.slot_moves.foreign_keys import HiddenSlots
 from azimuth.cluster.types import NullLog, Slot
+
+
+class Listing(NamedTuple):
+    """The clients of a node or a router for one CLIENT LIST. They are complete once `steps` is exhausted."""
+
+    args: list[bytes]
+    steps: Iterator[None]  # each adds one client
+    ids: set[int]  # of all clients
+    lines: dict[int, bytes]  # of those that match, by ID
 
 
 class Route(Enum):
@@ -503,6 +512,7 @@ class SharedServerState:
     active_at_routers: ReportedActivity = field(default_factory=ReportedActivity)
     disk_refusal: Callable[[], DiskRefusal] = DiskRefusal
     script_loader: ScriptLoader | None = None  # None: only the engine keeps scripts
+    list_clients: Callable[[Client, list[bytes]], Listing] | None = None  # `begin_listing` in client_list.py
     # Runs an encoded command in a database of the primary, with the node's own rights.
     execute_in: Callable[[int, bytes, Callable[[bytes], None]], None] | None = None
     # Runs an encoded read in database 0 of a serving primary or replica, with the node's own rights.

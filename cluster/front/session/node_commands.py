@@ -8,6 +8,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
+from itertools import islice
 
 from azimuth.cluster.access.tickets.protocol import LOGIN, RESUME, ticket_in
 from azimuth.cluster.errors import Err, Loading, NoAuth, NoPermission, ReadOnly, ReplyError
@@ -23,9 +24,9 @@ from azimuth.cluster.front.protocol import command_sets
 from azimuth.cluster.front.protocol.command_table import CommandSpec, CommandTable, unknown_command
 from azimuth.cluster.front.protocol.resp import OK, Command, encode_bulk, encode_command
 from azimuth.cluster.front.session.cached_replies import CACHED_COMMANDS
-from azimuth.cluster.front.session.host import Route, SessionHost, engine_of
+from azimuth.cluster.front.session.host import Listing, Route, SessionHost, engine_of
 from azimuth.cluster.front.session.lane_selector import LaneSelector
-from azimuth.cluster.front.session.pipeline import Pipeline
+from azimuth.cluster.front.session.pipeline import Pipeline, Stall
 from azimuth.cluster.front.session.reply_queue import BlockingCommand, Effect
 from azimuth.cluster.front.session.sender import Sender
 from azimuth.cluster.front.session.state_commands import STATE_COMMANDS, StateChange, is_transient
@@ -33,6 +34,8 @@ from azimuth.cluster.front.session.subscriber import Subscriber
 from azimuth.cluster.front.session.tracking import Tracking
 from azimuth.cluster.front.settlement.protocol import SESSION, parse_query
 
+LINE_WORK = 100  # for one client of CLIENT LIST (front/clients/work_budget.py)
+LINES_PER_TURN = 32
 _VERSION_DIGITS_MAX = 20
 _UNCONFIRMED = "no primary has confirmed that this node has the current users"
 
@@ -67,6 +70,28 @@ class NodeCommands:
         self._answer = answer
         self._cache_reply = cache_reply
         self._closes_after_reply = False
+        self.listing: Listing | None = None  # for the CLIENT LIST that is held
+
+    def maybe_hold_for_listing(self, command: Command) -> bool:
+        """List some clients for a CLIENT LIST, and hold it for another turn if more may follow. Returns
+        whether it is held. With few clients, the command lists them itself."""
+        host, begin = self._host, self._host.server_state.list_clients
+        without_session = 0 if host.native_path is None else host.native_path.core.admission.count
+        if begin is None or len(host.sessions) + without_session <= LINES_PER_TURN:
+            return False
+        if self._pipeline.maybe_hold_until_drained(command):
+            return True
+        if self.listing is None or self.listing.args is not command.args:
+            try:
+                self.listing = begin(self._client, command.args)
+            except Err:  # the command raises it again, after it has checked the permission
+                return False
+        count = sum(1 for _ in islice(self.listing.steps, LINES_PER_TURN))
+        host.turns.spend(LINE_WORK * count)
+        if count == LINES_PER_TURN:
+            self._pipeline.hold(command, Stall.TURN)
+            host.turns.wait(self._pipeline)
+        return count == LINES_PER_TURN
 
     def authorize(self, command: Command, spec: CommandSpec) -> bool:
         """Check the user's permission for a command that the engine will not see.

@@ -1,7 +1,6 @@
 """A client without a session (sessionless.py), as CLIENT LIST and its filters see it."""
 
-from collections import Counter
-from collections.abc import Container
+from collections.abc import Container, Iterator
 
 from azimuth.cluster.front.native.admission import SessionlessClient, SessionlessFilter
 from azimuth.cluster.front.native.path import NativePath
@@ -28,17 +27,26 @@ class RecordedClient:
 
 
 def recorded_clients(native_path: NativePath | None, session_ids: Container[int]) -> list[RecordedClient]:
-    """Return the clients without a session. Those that block, watch keys or are in a transaction first get
-    one, because a record does not show such state. So do the streams that claim the id of another client."""
+    """Return the clients without a session."""
+    clients = list(each_recorded_client(native_path, session_ids))
+    return [one for one in clients if one.client_id not in session_ids]
+
+
+def each_recorded_client(
+    native_path: NativePath | None, session_ids: Container[int]
+) -> Iterator[RecordedClient]:
+    """Yield the clients without a session. Those that block, watch keys or are in a transaction first get
+    one, because a record does not show such state. So do the streams that claim the id of another client,
+    even if one of them was yielded."""
     if native_path is None or native_path.sessionless is None:
-        return []
+        return
     native_path.sessionless.open_those_with_state()
-    admission = native_path.core.admission
-    found = [(number, admission.read(number)) for number in admission.find(SessionlessFilter.ALL)]
-    clients = [RecordedClient(number, client) for number, client in found if client is not None]
-    counts = Counter(one.client_id for one in clients)
-    doubled = {one for one, count in counts.items() if count > 1 or one in session_ids}
-    for one in clients:
-        if one.client_id in doubled:
-            native_path.sessionless.open_session(one.number)
-    return [one for one in clients if one.client_id not in doubled]
+    admission, numbers = native_path.core.admission, dict[int, int]()  # in C, by the clients' ids
+    for number in admission.find(SessionlessFilter.ALL):
+        if (client := admission.read(number)) is None:
+            continue
+        if (first := numbers.setdefault(client.id, number)) != number or client.id in session_ids:
+            native_path.sessionless.open_session(first)
+            native_path.sessionless.open_session(number)
+        else:
+            yield RecordedClient(number, client)

@@ -4,6 +4,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext
 from functools import partial
 from itertools import zip_longest
+from typing import cast
 
 from azimuth.cluster.access.acl import Access
 from azimuth.cluster.access.acl_log import RefusedLogins
@@ -51,7 +52,7 @@ from azimuth.cluster.front.protocol.resp import Command
 from azimuth.cluster.front.rules.effect_guards import effect_bytes_max
 from azimuth.cluster.front.session.client_command import ask_leader_too, describe
 from azimuth.cluster.front.session.client_links import is_control_connection
-from azimuth.cluster.front.session.client_list import fields_in
+from azimuth.cluster.front.session.client_list import begin_listing, fields_in
 from azimuth.cluster.front.session.host import (
     Authority,
     EngineHost,
@@ -249,6 +250,7 @@ class Clients(Part):
             answered=self.info.answered,
             disk_refusal=lambda: self.disk_refusal,
             script_loader=loader,
+            list_clients=lambda client, args: begin_listing(cast(Session, client), args, self),
             execute_in=lanes.execute_in,
             read_engine=lanes.read,
             hidden_slots=self.foreign_slots,

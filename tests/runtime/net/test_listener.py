@@ -85,6 +85,11 @@ async def test_tls_handshakes_do_not_wait_for_each_other_when_the_listener_close
     assert await most_hellos_in_one_turn(is_closing=True) > HANDSHAKE_STEPS_A_ROUND
 
 
+async def turn_until(condition) -> None:
+    while not condition():  # noqa: ASYNC110 - the listener has no events
+        await asyncio.sleep(0)
+
+
 async def test_half_finished_tls_handshake_comes_before_new_ones(tmp_path) -> None:
     count, events = 10 * HANDSHAKE_STEPS_A_ROUND, []
     certificates.ensure_certificates(tmp_path, planned())
@@ -109,8 +114,7 @@ async def test_half_finished_tls_handshake_comes_before_new_ones(tmp_path) -> No
         ]
         first.setblocking(False)
         async with asyncio.timeout(30):
-            while listener.handshakes <= count:
-                await asyncio.sleep(0)
+            await turn_until(lambda: listener.handshakes > count)
             while tls.version() is None:
                 with suppress(ssl.SSLWantReadError):
                     tls.do_handshake()
@@ -120,8 +124,7 @@ async def test_half_finished_tls_handshake_comes_before_new_ones(tmp_path) -> No
             for other in others:
                 other.sendall(client_hello())
             first.sendall(outgoing.read())
-            while len(events) < count + 2:
-                await asyncio.sleep(0)
+            await turn_until(lambda: len(events) == count + 2)
     assert events.index("done") <= 1 + 2 * HANDSHAKE_STEPS_A_ROUND
 
 
