@@ -21,7 +21,7 @@ UNCOUNTED_BYTES: Final = 2 << 10  # one that holds less never is; that is a part
 # A write in flight is also an effect, a log entry, a WAL record and messages to the other members.
 WRITE_COPIES: Final = 8
 WINDOW_BYTES_MAX: Final = 16 << 20  # see front/session/read_window.py, also for the next
-EXTRA_READS_MAX: Final = 31
+EXTRA_READS_MAX: Final = 7
 DISCARDED: Final = b"-ERR the reply was discarded, because its client has disconnected\r\n"
 # Below this budget, a process saves memory at the cost of speed, or its fixed costs would exceed the budget.
 AMPLE_BUDGET_BYTES: Final = 64 << 20
