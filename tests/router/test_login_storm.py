@@ -3,8 +3,10 @@
 import pytest
 
 from azimuth.cluster import native
+from azimuth.cluster.front.native.admission import SessionlessFilter
 from azimuth.cluster.front.session import client_list
 from azimuth.cluster.front.session.abandonment import WAIT_US_MAX
+from azimuth.cluster.front.session.pipeline import Stall
 from tests.node.plain_world import PlainWorld
 from tests.router.multiplexed_world import MultiplexingRouter
 from tests.router.router_world import SECOND, RouterClient, set_passwords
@@ -89,3 +91,34 @@ def test_other_clients_are_served_while_many_clients_are_listed(monkeypatch, at_
     storm.world.run_until(lambda: len(lister.replies) == 3)
     ids = [int(line.split()[0][3:]) for line in lister.replies[2].splitlines()]
     assert ids == sorted(set(ids)) and len(ids) == CLIENTS + 2
+
+
+@pytest.mark.parametrize("stays_primary", [True, False], ids=["lanes lost", "failover"])
+def test_primary_ends_the_streams_of_many_clients_over_several_turns(monkeypatch, stays_primary):
+    storm = Storm(monkeypatch)
+    world, clients = storm.world, storm.begin()
+    world.run_until(lambda: all(len(one.replies) == 2 for one in clients))
+    node = world.primary().node
+    opened, add_session = [], node.clients._add_session
+    streams = set(node.clients.native_path.core.admission.find(SessionlessFilter.BOUND))
+
+    def add_slowly(*arguments):
+        world.now += SESSION_US
+        opened.append(add_session(*arguments))
+        return opened[-1]
+
+    monkeypatch.setattr(node.clients, "_add_session", add_slowly)
+    node.lose_lanes() if stays_primary else node.transfer(None)
+    world.run_until(lambda: bool(opened))
+    assert len(opened) < len(streams) // 4
+    if stays_primary:
+        node.clients.update_native_path()
+        world.run_until(lambda: not node.clients.native_path.closed)
+        assert all(one.pipeline.stall is Stall.CLOSING for one in opened[: len(streams)])
+    else:
+        world.run(SECOND)
+    assert streams.isdisjoint(node.clients.native_path.core.admission.find(SessionlessFilter.BOUND))
+    for number, client in enumerate(clients):
+        client.send_all(("INCR", number))
+    world.run_until(lambda: all(len(one.replies) == 3 for one in clients))
+    assert {one.replies[2] for one in clients} == {2}

@@ -56,6 +56,7 @@ class SessionlessClients:
         self._on_opened: dict[int, Callable[[Session], None]] = {}  # by the client's id in C; called once
         self._turns = turns
         self._opening = RecurringPass(timers)
+        self._without_lanes: set[int] = set()  # the bound streams that must end when they get a session
         self._to_open: OrderedDict[int, None] = OrderedDict()  # by their ids in C
         self._create_session = create_session
         self._native_path: NativePath | None = None
@@ -140,6 +141,8 @@ class SessionlessClients:
         """Give the client with the id `number` in C a session, unless it has one or is closed."""
         native_path = self._native_path
         assert native_path is not None, "the client belongs to the native path"
+        lacks_lanes = number in self._without_lanes
+        self._without_lanes.discard(number)
         if (client := native_path.core.admission.take(number)) is None:
             return
         assert self._owner is not None, "C accepts clients only after it has been offered one"
@@ -155,6 +158,8 @@ class SessionlessClients:
             on_opened(session)
         native_path.upstreams.on_stream_session(client.connection, session)
         call_for(session, self._take_over, session, client)
+        if lacks_lanes:
+            session.on_engine_lost("")
 
     def when_opened(self, number: int, callback: Callable[[Session], None]) -> Callable[[], None]:
         """Pass the session of the client with the id `number` in C to `callback`, if it ever gets one.
@@ -182,9 +187,20 @@ class SessionlessClients:
         """Give a session to the clients that are not a router's bound stream."""
         self._open(self._find(SessionlessFilter.DIRECT))
 
-    def open_bound(self) -> None:
-        """Give a session to the routers' bound streams."""
-        self._open(self._find(SessionlessFilter.BOUND))
+    def open_bound(self, with_lost_replies: list[int]) -> None:
+        """Give a session to the routers' bound streams, which end with the lanes to the engine.
+
+        The caller ends those that have a session on return, which include all `with_lost_replies`. The others
+        end when they get theirs. By then a router has usually closed them.
+        """
+        self._without_lanes.difference_update(with_lost_replies)
+        self._open(with_lost_replies)
+        self._open_gradually(numbers := self._find(SessionlessFilter.BOUND))
+        self._without_lanes.update(number for number in numbers if number in self._to_open)
+
+    def end_streams_without_lanes(self) -> None:
+        """Finish the work of `open_bound` now, because C would run their commands on new lanes."""
+        self._open(sorted(self._without_lanes))
 
     def open_with_id(self, client_id: int) -> None:
         """Give a session to the bound stream of a router's client, if it lacks one."""
