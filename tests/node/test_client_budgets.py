@@ -222,7 +222,7 @@ def test_only_the_first_reads_of_a_pipeline_run_if_the_client_does_not_read(worl
     reader.connection.set_backpressure(reader.connection is not reader.session)  # the native path's socket
     reader.connection.receive(pack("GET", "k") * 500)
     world.run(100_000)
-    assert EXTRA_READS_MAX < reader.session.commands_run <= 4 * EXTRA_READS_MAX
+    assert EXTRA_READS_MAX < reader.session.commands_run <= 64
 
 
 # -- descriptors ---------------------------------------------------------------------------------------------
