@@ -36,6 +36,7 @@ from azimuth.cluster.live.harness.temporary import TemporaryClusters
 from azimuth.cluster.live.router import THIS_RELEASE, TemporaryRouter
 from azimuth.cluster.operations.cluster_status import primaries_by_shard
 from azimuth.cluster.operations.waiting import Waiter
+from azimuth.cluster.shard.routing.slot_ownership import decode_record
 from azimuth.cluster.system.valkey.binary import find_engine
 
 VALUE_BYTES, CLIENTS, PIPELINE, BASELINE_S, TIMEOUT_S = 16, 8, 8, 2.0, 900.0
@@ -205,7 +206,34 @@ def create_snapshot(bench: Bench) -> None:
     bench.measure("snapshot create", "save and load", create, between=delete)
 
 
-JOBS: dict[str, Callable[[Bench], None]] = {"check": check, "list": list_slots, "snapshot": create_snapshot}
+def move_slots(name: str, slots: str, stock: str, bench: Bench) -> None:
+    """Measure a move of `slots` to an empty shard, until the source has deleted their keys."""
+    launcher = Launcher(bench.directory)
+    if len(launcher.topology.shards) == 1:
+        bench.azimuth("shard", "add")
+        launcher.reload()
+
+    def has_leftovers() -> bool:
+        with launcher.admin() as admin:
+            return any(
+                decode_record(it.record).leftovers for it in admin.slots(launcher.node_ids(), 10).values()
+            )
+
+    def move(to: str) -> None:
+        bench.azimuth("slots", "move", slots, "--to", to)
+        Waiter(TIMEOUT_S, poll_s=0.1, clock=time).until(lambda: not has_leftovers(), "the old keys' deletion")
+
+    bench.measure(name, stock, partial(move, "0002"), between=partial(move, "0001"))
+    move("0001")
+
+
+JOBS: dict[str, Callable[[Bench], None]] = {
+    "check": check,
+    "list": list_slots,
+    "snapshot": create_snapshot,
+    "few": partial(move_slots, "move of 10 slots", "0-9", "SCAN of all names"),
+    "half": partial(move_slots, "move of half the slots", "8192-16383", "full sync"),
+}
 
 
 def main(keys: int, names: list[str]) -> None:

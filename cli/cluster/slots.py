@@ -309,5 +309,5 @@ def cancel(directory: Path, as_json: bool) -> None:
 @contextmanager
 def reported() -> Iterator[Report]:
     """Yield a callback that shows the progress of moves. Its text already has the remaining time."""
-    with progress("planning the moves") as on_progress:
+    with progress("planning the moves", in_pipe=True) as on_progress:
         yield lambda moves: on_progress(str(moves.as_part()))

@@ -39,6 +39,7 @@ class ShardHost:
         self.primary_of, self.served_term = context.primary_of, context.served_term
         self.has_applied_entry_of_term = context.has_applied_entry_of_term
         self.execute, self.keys_of = clients.lanes.execute, clients.keys_of
+        self.has_first_key_only = clients.has_first_key_only
         self.library_editor = clients.server_state.scripts.library_editor
         self.on_step_finished = search.run_held_queries
         self.has_postponed_searches = search.has_postponed_queries

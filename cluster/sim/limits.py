@@ -115,6 +115,7 @@ FEED_LIMITS: Final[dict[str, tuple[int, ...]]] = {
 _MOVED: Final = {
     "node.publication_queue.SENDS_PER_TURN_MAX": "node.messages.relay.SENDS_PER_TURN_MAX",
     "shard.publications._PIECE_BYTES": "shard.stream._PARSE_PIECE_BYTES",
+    "shard.slot_moves.manager.SCAN_KEYS": "shard.slot_moves.cleanup.SCAN_KEYS",
     "shard.slot_moves.source.BATCH_KEYS": "shard.slot_moves.requests.PIECE_COMMANDS",
     "shard.slot_moves.source.DISTANT_PIECE_KEYS": "shard.slot_moves.requests.PIECE_COMMANDS",
     "shard.slot_moves.source.PIECE_BYTES": "shard.slot_moves.requests.PIECE_BYTES",

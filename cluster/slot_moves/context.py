@@ -22,6 +22,7 @@ from azimuth.cluster.slot_moves.messages import (
     SlotUpdate,
 )
 from azimuth.cluster.slot_moves.table import SlotTable
+from azimuth.cluster.slot_moves.throttle import Throttle
 from azimuth.cluster.types import NodeId, Offset, ShardId, Slot, Term
 
 # Work that waits by yielding: None for the next event or tick, or else a delay in microseconds.
@@ -115,6 +116,9 @@ class SlotsHost(OpensLanes, Protocol):
         ...
 
     def keys_of(self, effect: list[bytes]) -> Sequence[bytes] | None: ...
+    def has_first_key_only(self, effect: list[bytes]) -> bool:
+        """Return whether every command with the name of `effect` has its first argument as its only key."""
+        ...
 
     def propose_slots(self, record: bytes) -> None:
         """Propose a Raft entry that stores the shard's slot ownership and the state of its moves. `record` is
@@ -194,6 +198,7 @@ class SlotLedger:
         self.refusal = ""  # why no move to or from this shard may start
         self.unclaimed: frozenset[Slot] = frozenset()  # slots given to this shard but not in its log yet
         self.table = SlotTable(shard_map, own, self.record)
+        self.throttle = Throttle()
         self._proposed = (Term(0), 0)  # term and version of the last proposed change
 
     @property

@@ -3,11 +3,14 @@
 Every value is read at a known offset. The log is processed up to that offset before the value is sent, so the
 target gets only committed data, and `Writes` knows which later writes it lacks. A large value comes from a
 snapshot, because DUMP would block the engine.
+
+The shard is scanned once. Until then, the keys that clients have written meanwhile get at most half of the
+time, and none while the shard grows half as fast as it is scanned. So the scan ends however much they write.
 """
 
-from collections.abc import Generator, Iterable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from itertools import chain
+from itertools import chain, islice
 from typing import Final
 
 from azimuth.cluster.rdb.encoding import quoted
@@ -16,21 +19,22 @@ from azimuth.cluster.rdb.large_values import BATCH_BYTES, VALUE_BYTES_MAX
 from azimuth.cluster.rdb.payload import has_expiring_fields
 from azimuth.cluster.shard.routing.slots import keys_in
 from azimuth.cluster.slot_moves import requests
+from azimuth.cluster.slot_moves.cleanup import Names
 from azimuth.cluster.slot_moves.context import KeySnapshot, MoveFailed, SlotsHost, Steps
 from azimuth.cluster.slot_moves.effects import logged_at_source
-from azimuth.cluster.slot_moves.engine_link import EngineLink, errors_in
+from azimuth.cluster.slot_moves.engine_link import EngineCall, EngineLink, errors_in
 from azimuth.cluster.slot_moves.messages import Command
+from azimuth.cluster.slot_moves.pace import Pace
 from azimuth.cluster.slot_moves.reads import WINDOW_BYTES_MAX, WindowLimit
 from azimuth.cluster.slot_moves.requests import Requests, memory_of
-from azimuth.cluster.slot_moves.writes import FOLLOWED_MAX, Writes
+from azimuth.cluster.slot_moves.writes import FOLLOWED_MAX, PARSE_BYTES, Writes
 from azimuth.cluster.types import Offset, Slot
 from azimuth.cluster.value_types.table import value_type
 
-SCAN_KEYS: Final = 1_000
+SCAN_KEYS: Final = 2_000
 FOLLOWED_BYTES: Final = 16 << 10  # a written key of this size is followed from then on
 SNAPSHOT_BYTES: Final = 4 << 20  # the first copy of a larger key comes from a snapshot
-DIRTY_KEYS_MAX: Final = 50_000  # more are copied before a scan continues
-THROTTLE_LEVEL_MAX: Final = 4
+DIRTY_KEYS_MAX: Final = 50_000  # more keys and fields are copied between the steps of a scan
 RESAMPLED_BYTES: Final = 4 << 10  # a larger key is measured again, since its first elements may be untypical
 SAMPLES: Final = 1_000
 READ_FIELDS_MAX: Final = 100  # in one read
@@ -51,6 +55,9 @@ class Progress:
 
 def batches_of(sizes: Sizes) -> Iterator[Sizes]:
     """Split keys into groups that each fit into a piece, or have only one key."""
+    if 0 < len(sizes) <= requests.PIECE_COMMANDS and sum(sizes.values()) <= requests.PIECE_BYTES:
+        yield sizes
+        return
     batch: Sizes = {}
     total = 0
     for key, size in sizes.items():
@@ -61,6 +68,10 @@ def batches_of(sizes: Sizes) -> Iterator[Sizes]:
         total += size
     if batch:
         yield batch
+
+
+def scan_command(cursor: bytes) -> Command:
+    return b"SCAN", cursor, b"COUNT", b"%d" % SCAN_KEYS
 
 
 class Copier:
@@ -80,11 +91,13 @@ class Copier:
         self.writes = Writes(host, slots)
         self.large: Sizes = {}  # to be read from the next snapshot
         self.rebuilt: dict[bytes, WindowLimit] = {}  # built by commands, and not compared since
-        self.largest_bytes = 0  # of the keys that were read with DUMP
+        self.names = Names(host.served_term(), slots)  # of every key that the target has received
         self._host, self._progress, self._bytes_per_s = host, progress, bytes_per_s
         self._allowed_us = host.now_us()  # when the rate limit allows the bytes that have been copied
-        self._scan_level = 0
-        self._backlog_ended_us, self._backlog_us = host.now_us(), 1  # the last call of `copy_backlog`
+        self._limited_share = 1.0  # of the scanned keys; the rate limit does not apply to new ones
+        self._kept_up_us = host.now_us()  # when `_keep_up` has last returned
+        self._backlog_credit_us = 0  # negative if it had taken more than its share of the time then
+        self._pace, self._rested_us = Pace(engine), host.now_us()
         self._standing = b"IDLETIME"
         self._snapshot: KeySnapshot | None = None
         self._snapshot_failure = ""
@@ -112,15 +125,6 @@ class Copier:
         for command in commands:
             yield from self.target.write([command], memory_of(command))
 
-    def scan(self, cursor: bytes) -> Generator[int | None, None, tuple[bytes, list[bytes], int]]:
-        """Return the next cursor, the moving keys and the number of all keys of one step of a scan. The
-        cursor is empty at the end."""
-        call = yield from self.engine.read([(b"SCAN", cursor, b"COUNT", b"%d" % SCAN_KEYS)])
-        yield from self.advance(min(call.begin, self._host.offsets()[0]))
-        self._progress.steps += 1
-        cursor, keys = call.replies[0]
-        return b"" if cursor == b"0" else cursor, keys_in(self.slots, keys), len(keys)
-
     def measure(self, keys: Sequence[bytes]) -> Generator[int | None, None, Sizes]:
         """Return the sizes of those of `keys` that exist."""
         if not keys:
@@ -128,52 +132,95 @@ class Copier:
         call = yield from self.engine.read_each([(b"MEMORY", b"USAGE")], keys)
         _check(call.replies)
         sizes = {key: size for key, size in zip(keys, call.replies, strict=True) if size is not None}
-        if again := [key for key, size in sizes.items() if RESAMPLED_BYTES < size <= 4 * SNAPSHOT_BYTES]:
+        larger = sizes.items() if max(sizes.values(), default=0) > RESAMPLED_BYTES else ()
+        if again := [key for key, size in larger if RESAMPLED_BYTES < size <= 4 * SNAPSHOT_BYTES]:
             reads = [(b"MEMORY", b"USAGE", key, b"SAMPLES", b"%d" % SAMPLES) for key in again]
             replies = (yield from self.engine.read(reads)).replies
             sizes.update((key, size) for key, size in zip(again, replies, strict=True) if type(size) is int)
         return sizes
 
-    def copy_all(self) -> Steps:
-        """Copy every key of the slots once."""
-        call = yield from self.engine.read([(b"DBSIZE",), (b"CONFIG", b"GET", b"maxmemory-policy")])
-        all_keys, policy = call.replies
+    def copy_all(self, compare: Callable[[Sizes], Steps]) -> Steps:
+        """Copy every key of the slots once, and call `compare` with each batch that the scan has found."""
+        engine, progress = self.engine, self._progress
+        call = yield from engine.read([(b"DBSIZE",), (b"CONFIG", b"GET", b"maxmemory-policy")])
+        first_count, policy = call.replies
         if b"lfu" in b"".join(policy):
             self._standing = b"FREQ"
-        cursor, scanned, progress = b"0", 0, self._progress
-        while cursor:
-            cursor, keys, count = yield from self.scan(cursor)
-            sizes = yield from self.measure([key for key in keys if key not in self.writes.followed])
-            scanned += count
-            progress.keys += len(sizes)
-            found = progress.copied_bytes + sum(size for size in sizes.values() if size <= SNAPSHOT_BYTES)
-            progress.total_bytes = found * max(all_keys, scanned) // max(scanned, 1) + sum(
-                self.large.values()
-            )
-            for batch in batches_of(sizes):
-                yield from self._copy_batch(batch, follows=False)
-                yield from self._count(sum(size for key, size in batch.items() if key not in self.large))
-            if len(self.writes.dirty) > DIRTY_KEYS_MAX:
-                yield from self.copy_backlog()
+        scanned, keys, reads = 0, list[bytes](), [scan_command(b"0"), (b"DBSIZE",)]
+        ahead: EngineCall | None = engine.send(reads)  # runs while Python handles the previous page
+        while ahead:
+            (cursor, page), count = (yield from engine.read(reads, ahead)).replies
+            reads = [scan_command(cursor), (b"DBSIZE",)]
+            ahead = None if cursor == b"0" else engine.send(reads)
+            scanned += len(page)
+            keys += keys_in(self.slots, page)
+            self._limited_share = min(1.0, (first_count + 1) / (count + 1))
+            if not ahead or 2 * len(keys) >= requests.PIECE_COMMANDS:
+                yield from self._copy_scanned(keys, max(1.0, count / max(scanned, 1)), compare)
+                keys = []
+            yield from self.end_step(copies_backlog=count <= first_count + scanned // 2 + DIRTY_KEYS_MAX)
+        self._limited_share = 1.0
         progress.total_bytes = progress.copied_bytes + sum(self.large.values())
         yield from self._copy_large()
         self._is_first_copy = False
         progress.copied_bytes, self._bytes_per_s = progress.total_bytes, 0
 
-    def copy_backlog(self) -> Steps:
-        """Copy the dirty keys between two steps of a scan. If that takes more than a third of the time, raise
-        the throttle level, because the scan might otherwise never end."""
-        began_us, level = self._host.now_us(), self.scan_throttle_level
-        yield from self.copy_again(list(self.writes.dirty), follows=True)
-        scan_us, self._backlog_ended_us = began_us - self._backlog_ended_us, self._host.now_us()
-        self._backlog_us = max(1, self._backlog_ended_us - began_us)
-        self._scan_level = min(level + (2 * self._backlog_us > scan_us), THROTTLE_LEVEL_MAX)
+    def _copy_scanned(self, keys: list[bytes], factor: float, compare: Callable[[Sizes], Steps]) -> Steps:
+        """Copy and compare `keys`. The shard has `factor` times as many keys as have been scanned."""
+        progress, followed, large = self._progress, self.writes.followed, self.large
+        sizes = yield from self.measure(keys)
+        progress.keys += len(sizes)
+        found = progress.copied_bytes + sum([size for size in sizes.values() if size <= SNAPSHOT_BYTES])
+        progress.total_bytes = int(found * factor) + sum(large.values())
+        for batch in batches_of(sizes):
+            # A key that is followed has been copied already, and its expiry time must wait.
+            unfollowed = (
+                {key: size for key, size in batch.items() if key not in followed} if followed else batch
+            )
+            yield from self._copy_batch(unfollowed, follows=False)
+            yield from compare(batch)
+            yield from self._count(sum(batch.values()) - sum(map(batch.__getitem__, batch.keys() & large)))
 
-    @property
-    def scan_throttle_level(self) -> int:
-        """The throttle level that the scans need. It falls while there is no new backlog of dirty keys."""
-        since_us = self._host.now_us() - self._backlog_ended_us
-        return max(0, self._scan_level - since_us // (8 * self._backlog_us))
+    def end_step(self, *, copies_backlog: bool = True) -> Steps:
+        """Keep up with the clients' writes after a step of the copy or the comparison, and leave the clients
+        their share of the time."""
+        yield from self._keep_up(copies_backlog=copies_backlog)
+        now_us = self._host.now_us()
+        self._rested_us = now_us + self._pace.add_work(now_us - self._rested_us)
+        while (rest_us := self._rested_us - self._host.now_us()) > 0:
+            yield rest_us
+
+    def _keep_up(self, *, copies_backlog: bool) -> Steps:
+        """Process the committed log as far as memory allows. Then copy the oldest dirty keys and fields if
+        there are too many, for at most as long as has been spent on other work or on waiting."""
+        host, writes, end = self._host, self.writes, self._host.offsets()[0]
+        while writes.offset < end and writes.can_postpone_more:
+            yield from self.advance(Offset(min(end, writes.offset + PARSE_BYTES)))
+        began_us = host.now_us()
+        until_us = began_us + self._backlog_credit_us + began_us - self._kept_up_us
+        while copies_backlog and writes.can_postpone_more and writes.dirty_count > DIRTY_KEYS_MAX:
+            if host.now_us() > until_us:
+                break
+            yield from self._copy_oldest()
+        self._kept_up_us = host.now_us()
+        self._backlog_credit_us = min(0, until_us - self._kept_up_us)
+        self._progress.steps += 1
+
+    def _copy_oldest(self) -> Steps:
+        """Copy one batch of the dirty keys, or of the dirty fields if there are more of those."""
+        writes, count = self.writes, requests.PIECE_COMMANDS
+        if 2 * len(writes.dirty) > writes.dirty_count:
+            yield from self.copy_again(list(islice(writes.dirty, count)), follows=not writes.is_postponing)
+        else:
+            key = max(writes.dirty_fields, key=lambda key: len(writes.dirty_fields[key]))
+            yield from self.copy_fields(key, list(islice(writes.dirty_fields[key], count)))
+
+    def wait_until(self, is_over: Callable[[], bool]) -> Steps:
+        """Wait for a condition, without falling behind the clients' writes."""
+        while not is_over():
+            yield None
+            yield from self._keep_up(copies_backlog=True)
+            self._rested_us = self._host.now_us()
 
     def _count(self, size: int) -> Steps:
         """Add `size` copied bytes to the progress, and wait for as long as the rate limit demands."""
@@ -181,11 +228,9 @@ class Copier:
         progress.copied_bytes += size
         progress.total_bytes = max(progress.total_bytes, progress.copied_bytes)
         if self._bytes_per_s:
-            self._allowed_us += size * 1_000_000 // self._bytes_per_s
+            self._allowed_us += int(size * self._limited_share) * 1_000_000 // self._bytes_per_s
             self._allowed_us = max(self._allowed_us, began_us)
-            while self._host.now_us() < self._allowed_us:
-                progress.steps += 1
-                yield None
+            yield from self.wait_until(lambda: self._host.now_us() >= self._allowed_us)
 
     def advance_to_engine(self) -> Steps:
         """Process the log up to everything that the engine has executed."""
@@ -195,7 +240,7 @@ class Copier:
         """Copy the dirty keys and fields. With `follows`, begin to follow the larger ones of those keys."""
         yield from self.copy_again(list(self.writes.dirty), follows=follows)
         for key in list(self.writes.dirty_fields):
-            yield from self.copy_fields(key, list(self.writes.dirty_fields.pop(key, ())))
+            yield from self.copy_fields(key, list(self.writes.dirty_fields.get(key, ())))
         yield from self._copy_large()
 
     def copy_again(self, keys: Sequence[bytes], *, follows: bool) -> Steps:
@@ -224,12 +269,12 @@ class Copier:
 
     def _copy_batch(self, sizes: Sizes, *, follows: bool) -> Steps:
         writes, standing = self.writes, self._standing
-        if max(sizes.values()) > SNAPSHOT_BYTES:
+        if max(sizes.values(), default=0) > SNAPSHOT_BYTES:
             self.large.update((key, size) for key, size in sizes.items() if self._needs_snapshot(key, size))
         if not (keys := [key for key in sizes if key not in self.large]):
             return
         memory_bytes, count = sum(map(sizes.__getitem__, keys)), len(keys)
-        self.largest_bytes = max(self.largest_bytes, *map(sizes.__getitem__, keys))
+        self.names.add(keys)
         self._host.expect_work(memory_bytes)
         call = yield from self.engine.read_each([(b"OBJECT", standing), (b"DUMP",), (b"PEXPIRETIME",)], keys)
         uses, payloads, times = (call.replies[at : at + count] for at in range(0, 3 * count, count))
@@ -294,6 +339,7 @@ class Copier:
         """Replace `fields` of a followed hash at the target, with their expiry times."""
         for at in range(0, len(fields), READ_FIELDS_MAX):
             some = fields[at : at + READ_FIELDS_MAX]
+            self.writes.mark_fields_copied(key, some)
             call = yield from self.engine.read(
                 [(b"HMGET", key, *some), (b"HPEXPIRETIME", key, b"FIELDS", b"%d" % len(some), *some)]
             )
@@ -301,11 +347,13 @@ class Copier:
             if key not in self.writes.followed:
                 return
             _check(call.replies)
+            commands: list[Command] = []
             for field, value, expires_ms in zip(some, *call.replies, strict=True):
                 is_absent = value is None or expires_ms == ABSENT
-                yield from self._write([(b"HDEL", key, field) if is_absent else (b"HSET", key, field, value)])
+                commands.append((b"HDEL", key, field) if is_absent else (b"HSET", key, field, value))
                 if not is_absent and expires_ms != NO_EXPIRY:
-                    yield from self._write([(b"HPEXPIREAT", key, b"%d" % expires_ms, b"FIELDS", b"1", field)])
+                    commands.append((b"HPEXPIREAT", key, b"%d" % expires_ms, b"FIELDS", b"1", field))
+            yield from self._write(commands)
 
     def _copy_large(self) -> Steps:
         """Copy the keys in `large`, and follow them. Without a snapshot they are read with DUMP."""
@@ -348,6 +396,7 @@ class Copier:
             return
         yield from self.advance(offset)
         assert writes.offset == offset, "the snapshot has everything that was committed at its request"
+        self.names.add(keys)
         writes.mark_dirty(keys)
         writes.mark_copied(keys)
         writes.followed.update(dict.fromkeys(keys, False))
@@ -371,7 +420,7 @@ class Copier:
                     yield from self.target.write([tuple(command)], max(size, needed))
                 staged_bytes = staged_bytes + size if name == STAGE else 0
                 yield from self._count(size)
-            yield from self._parse_committed()
+            yield from self.end_step()
         snapshot.close()
         if snapshot.failure:
             self._snapshot_failure, self._stages_dumps = snapshot.failure, True
@@ -387,13 +436,6 @@ class Copier:
         yield from self.target.drain()
         yield from self.target.write([command], memory_bytes)
         yield from self.target.drain()
-
-    def _parse_committed(self) -> Steps:
-        """Process the log while a snapshot is read, as far as memory allows. Otherwise writes to other slots
-        would throttle the moving ones, and would end the move once the log is compacted."""
-        writes, end = self.writes, self._host.offsets()[0]
-        while writes.offset < end and writes.can_postpone_more and len(writes.dirty) < 4 * DIRTY_KEYS_MAX:
-            yield from writes.parse_next(end)
 
 
 def _check(replies: Sequence[object]) -> None:

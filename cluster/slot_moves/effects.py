@@ -1,20 +1,38 @@
 """The kinds of effects that slot moves tell apart, and the marker of a move's own writes."""
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Final
 
-from azimuth.cluster.types import MARK_PREFIX
+from azimuth.cluster.shard.routing.slots import key_slot
+from azimuth.cluster.types import MARK_PREFIX, Slot
 
 DELETING: Final = frozenset({b"DEL", b"UNLINK", b"HDEL"})  # also caused by expiry and eviction
 FLUSHING: Final = frozenset({b"FLUSHALL", b"FLUSHDB", b"SWAPDB"})
 WITHOUT_KEYS: Final = frozenset(b"EXEC FUNCTION MULTI PING PUBLISH REPLCONF SELECT SPUBLISH".split())
 # Begins the transaction of each piece. Clients cannot publish on this channel.
 PIECE_MARKER: Final = (b"SPUBLISH", f"{MARK_PREFIX}slot-move".encode(), b"")
+_SPELLINGS_MAX: Final = 4_096
 _WRITING_FIRST_KEY: Final = frozenset(
     b"BITOP GEOSEARCHSTORE SDIFFSTORE SINTERSTORE SUNIONSTORE ZDIFFSTORE ZINTERSTORE ZRANGESTORE "
     b"ZUNIONSTORE".split()
 )
 _WRITING_LAST_KEY: Final = frozenset(b"GEORADIUS GEORADIUSBYMEMBER SORT".split())
+
+
+class SlotFilter:
+    """A quick test that rules out most effects on other slots, so that they cost a move little time."""
+
+    def __init__(self, slots: frozenset[Slot], has_first_key_only: Callable[[list[bytes]], bool]) -> None:
+        self._slots, self._has_first_key_only = slots, has_first_key_only
+        self._is_simple: dict[bytes, bool] = {}  # by the spelling of a command
+
+    def may_concern(self, effect: list[bytes]) -> bool:
+        """Return False if `effect` certainly has no key in the slots."""
+        if (is_simple := self._is_simple.get(effect[0])) is None:
+            is_simple = self._has_first_key_only(effect)
+            if len(self._is_simple) < _SPELLINGS_MAX:
+                self._is_simple[effect[0]] = is_simple
+        return not is_simple or key_slot(effect[1]) in self._slots
 
 
 def written_keys(name: bytes, keys: Sequence[bytes]) -> Sequence[bytes]:

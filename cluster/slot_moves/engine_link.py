@@ -8,6 +8,7 @@ from collections import deque
 from collections.abc import Callable, Generator, Sequence
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import islice
 from typing import Any, Final
 
 import hiredis
@@ -19,6 +20,7 @@ from azimuth.cluster.types import Offset
 
 BUSY_RETRY_US: Final = 100_000
 _FEED_BYTES: Final = 16 << 10  # hiredis moves the rest of its buffer after every kilobyte of replies
+_INCOMPLETE: Final = object()  # the default, False, equals the reply 0
 _ROLE: Final = b"*1\r\n$4\r\nROLE\r\n"
 
 
@@ -28,6 +30,7 @@ class EngineCall:
 
     count: int
     size: int  # in bytes
+    sent_before: int  # the number of all earlier commands of the link
     replies: list[Any] = field(default_factory=list)
     is_answered: bool = False
     has_run: bool = False  # stays False if a script has kept the engine busy, or the connection was lost
@@ -42,6 +45,7 @@ class EngineLink:
         self._lane: Lane | None = None
         self._reader = hiredis.Reader()
         self._calls: deque[EngineCall] = deque()
+        self._sent = 0
 
     def send(self, commands: Sequence[Command]) -> EngineCall:
         """Send `commands` to the engine, and return the object that receives their replies."""
@@ -49,16 +53,21 @@ class EngineLink:
 
     def _write(self, commands: bytes, count: int) -> EngineCall:
         if self._lane is None:
-            self._lane, self._reader = self._host.open_lane(self._on_data, self.close), hiredis.Reader()
+            self._lane = self._host.open_lane(self._on_data, self.close)
+            self._reader = hiredis.Reader(notEnoughData=_INCOMPLETE)
             self.send([(b"CLIENT", b"NO-TOUCH", b"ON")])  # Redis 7.0 answers with an error
         data = b"".join((_ROLE, commands, _ROLE))
-        self._calls.append(call := EngineCall(count, len(data)))
+        self._calls.append(call := EngineCall(count, len(data), self._sent))
+        self._sent += count + 2
         self._lane.write(data)
         return call
 
-    def read(self, commands: Sequence[Command]) -> Generator[int | None, None, EngineCall]:
-        """Run `commands`, which must only read, and repeat them for as long as the engine is busy."""
-        return self._until_run(partial(self.send, commands))
+    def read(
+        self, commands: Sequence[Command], sent: EngineCall | None = None
+    ) -> Generator[int | None, None, EngineCall]:
+        """Run `commands`, which must only read, and repeat them for as long as the engine is busy. `sent` is
+        the first attempt, if the caller has sent them ahead."""
+        return self._until_run(partial(self.send, commands), sent)
 
     def read_each(
         self, commands: Sequence[Command], keys: Sequence[bytes], options: Command = ()
@@ -70,9 +79,11 @@ class EngineLink:
         data = b"".join(head + (tail + head).join(encoded) + tail for head in heads if keys)
         return self._until_run(partial(self._write, data, len(commands) * len(keys)))
 
-    def _until_run(self, send: Callable[[], EngineCall]) -> Generator[int | None, None, EngineCall]:
+    def _until_run(
+        self, send: Callable[[], EngineCall], sent: EngineCall | None = None
+    ) -> Generator[int | None, None, EngineCall]:
         while True:
-            call = send()
+            call, sent = sent or send(), None
             while not call.is_answered:
                 yield None
             if call.has_run:
@@ -93,11 +104,13 @@ class EngineLink:
         calls, unanswered = self._calls, len(self._calls)
         for at in range(0, len(data), _FEED_BYTES):
             self._reader.feed(data[at : at + _FEED_BYTES])
-            while calls and (reply := self._reader.gets()) is not False:
+            replies = iter(self._reader.gets, _INCOMPLETE)
+            while calls:
                 call = calls[0]
-                call.replies.append(reply)
-                if len(call.replies) == call.count + 2:
-                    _complete(calls.popleft())
+                call.replies += islice(replies, call.count + 2 - len(call.replies))
+                if len(call.replies) < call.count + 2:
+                    break
+                _complete(calls.popleft())
         if len(calls) < unanswered:
             self._on_answered()
 
@@ -108,6 +121,8 @@ def _bulks(words: Sequence[bytes]) -> list[bytes]:
 
 def errors_in(replies: Sequence[object]) -> list[str]:
     """Return the texts of the errors among `replies`."""
+    if hiredis.ReplyError not in set(map(type, replies)):  # several times faster than the loop
+        return []
     return [str(reply) for reply in replies if type(reply) is hiredis.ReplyError]
 
 

@@ -10,11 +10,11 @@ routing/slot_ownership.py and context.py. This module drives both sides and owns
 * **ownership updates**: every node learns the new owner at once from the primary that commits the change, or
   later by gossip;
 * **leftovers**: keys in slots that the shard does not own, after an outgoing move or an aborted incoming
-  move. The primary deletes them through its engine, and so on all replicas.
+  move. The primary deletes them (cleanup.py).
 """
 
 from collections.abc import Callable, Iterable
-from typing import Final, cast
+from typing import Final
 
 from azimuth.cluster.errors import clipped
 from azimuth.cluster.shard.routing.shard_map import ShardMap
@@ -26,8 +26,8 @@ from azimuth.cluster.shard.routing.slot_ownership import (
     decode_ownership,
     decode_record,
 )
-from azimuth.cluster.shard.routing.slots import keys_in, ranges_of, slots_in
-from azimuth.cluster.shard.stream import commands_in
+from azimuth.cluster.shard.routing.slots import ranges_of, slots_in
+from azimuth.cluster.slot_moves.cleanup import Cleanup, Names
 from azimuth.cluster.slot_moves.context import SlotLedger, SlotsHost
 from azimuth.cluster.slot_moves.engine_link import EngineLink
 from azimuth.cluster.slot_moves.messages import (
@@ -43,7 +43,6 @@ from azimuth.cluster.slot_moves.table import SlotTable
 from azimuth.cluster.slot_moves.target import Import, being_removed
 from azimuth.cluster.types import Log, NodeId, Offset, ShardId, Slot, Term
 
-SCAN_KEYS: Final = 1_000
 HOLD_US_MAX: Final = 60_000_000
 RANGE_WORK_BYTES: Final = 512  # a new map of the slots takes as long as copying this much for each range
 
@@ -63,7 +62,8 @@ class SlotMoves(SlotLedger):
         self._behind: tuple[frozenset[Slot], Offset | None] | None = (
             None  # newly owned slots, and the offset that the engine must reach to serve them
         )
-        self._sweeping: object = None
+        self._sweeping: Cleanup | None = None
+        self._given_names: Names | None = None  # of the last move that has proposed its decision
         self.cleanup_steps = 0  # grows while leftovers are deleted
         self.awaits_owners = False  # the log is new, and does not say yet which slots are this shard's
         self._announced: Ownership | None = None  # the last map that this node has broadcast
@@ -175,7 +175,7 @@ class SlotMoves(SlotLedger):
             held |= self._behind[0]
         held |= self.host.hidden_owned_slots
         incomplete, before = held, self.table
-        if self.export is not None and self.export.is_holding:
+        if self.export is not None and self.export.is_pausing:
             held |= self.export.slots
         held = before.held if held == before.held else held  # the native path compares by identity
         leaving = frozenset() if self.export is None else self.export.left
@@ -196,7 +196,7 @@ class SlotMoves(SlotLedger):
         """Whether a move holds commands until a time limit, or until its change of owner commits. They must
         not time out: a primary that cannot commit steps down, and their wait for a primary begins then."""
         is_claiming = bool(self.unclaimed) and self.is_changing
-        return is_claiming or (self.export is not None and self.export.is_holding)
+        return is_claiming or self.holds_scripts or bool(self.throttle.slots)
 
     @property
     def blocks_writes_to_any_key(self) -> bool:
@@ -273,10 +273,14 @@ class SlotMoves(SlotLedger):
             bytes_per_s,
             self.update_held,
             self._on_export_over,
+            self._on_decided,
         )
         self._log.info("move_started", slots=len(wanted), to=to)
         export.resume()
         return export
+
+    def _on_decided(self, names: Names) -> None:
+        self._given_names = names
 
     def _on_export_over(self, export: Export) -> None:
         self.export = None
@@ -290,7 +294,9 @@ class SlotMoves(SlotLedger):
         An outgoing move is not aborted if this node is still primary and has already proposed the
         ownership change to Raft, because that change may still commit.
         """
-        self._sweeping = None
+        if self._sweeping is not None:
+            self._sweeping.has_failed, self._sweeping = True, None
+        self._given_names = None
         if not is_primary:
             self.engine.close()
         self.incoming.forget(is_primary=is_primary)
@@ -367,6 +373,7 @@ class SlotMoves(SlotLedger):
             return
         self._claim()
         self.incoming.on_tick()
+        self._end_cleanup()
         # The uncommitted change may end the last cleanup, after which its slots can return.
         if self.table.left_over and self._sweeping is None and not self.is_changing:
             self._sweep(self.table.left_over)
@@ -374,44 +381,26 @@ class SlotMoves(SlotLedger):
     # -- leftovers -------------------------------------------------------------------------------------
 
     def _sweep(self, slots: frozenset[Slot]) -> None:
-        """Delete the keys that a slot move left behind in `slots`, which this shard does not own.
-
-        The finished cleanup is recorded in the Raft log. One SCAN pass is enough, because clients cannot
-        create new keys in slots that the shard does not own.
-        """
+        """Begin to delete the keys that slot moves have left behind in `slots`."""
         if not self.host.are_foreign_keys_hidden():
             return  # retry on the next tick
-        sweep = self._sweeping = object()
+        cleanup = self._sweeping = Cleanup(self.host, slots, self._on_cleanup_step)
+        names, self._given_names = self._given_names, None
+        if names is not None and names.covers(self.host.served_term(), slots):
+            cleanup.delete(names.batches())
+        else:
+            cleanup.scan()
 
-        def scan(cursor: bytes) -> None:
-            self.host.execute((b"SCAN", cursor, b"COUNT", b"%d" % SCAN_KEYS), on_scanned)
+    def _on_cleanup_step(self) -> None:
+        self.cleanup_steps += 1
+        self._end_cleanup()
 
-        def on_scanned(reply: bytes) -> None:
-            if self._sweeping is not sweep:
-                return
-            if reply[:1] == b"-":
-                self._sweeping = None  # a script keeps the engine busy; retry on the next tick
-                return
-            self.cleanup_steps += 1
-            cursor, keys = next(commands_in(reply, 0))
-            if found := keys_in(slots, cast("list[bytes]", keys)):
-                self.host.execute((b"UNLINK", *found), lambda deleted: go_on(cursor, deleted[:1] != b"-"))
-            else:
-                go_on(cursor, True)
-
-        def go_on(cursor: bytes, are_deleted: bool) -> None:
-            if self._sweeping is not sweep:
-                return
-            if not are_deleted:
-                self._sweeping = None  # retry on the next tick
-            elif self.host.served_term() is None:
-                self._sweeping = None  # stop, because a planned failover waits for an idle engine
-            elif cursor != b"0":
-                scan(cursor)
-            elif self.change(leftovers=self.record.leftovers - slots):
-                self._log.info("leftovers_deleted", slots=len(slots))
-                self._sweeping = None
-            else:
-                self._sweeping = None
-
-        scan(b"0")
+    def _end_cleanup(self) -> None:
+        """Record a finished cleanup in the log, or drop a failed one, so that the next tick repeats it."""
+        if (cleanup := self._sweeping) is None:
+            return
+        if cleanup.has_failed:
+            self._sweeping = None
+        elif cleanup.is_finished and self.change(leftovers=self.record.leftovers - cleanup.slots):
+            self._log.info("leftovers_deleted", slots=len(cleanup.slots))
+            self._sweeping = None

@@ -27,15 +27,18 @@ from azimuth.cluster.slot_moves.effects import (
     FLUSHING,
     PIECE_MARKER,
     WITHOUT_KEYS,
+    SlotFilter,
     outside_pieces,
 )
 from azimuth.cluster.slot_moves.engine_link import EngineCall, EngineLink, errors_in
 from azimuth.cluster.slot_moves.messages import PIECES_IN_FLIGHT_MAX, Command, MoveAnswer, MovePiece
+from azimuth.cluster.slot_moves.pace import Pace
 from azimuth.cluster.slot_moves.reads import summaries
 from azimuth.cluster.types import NodeId
 
 MEMORY_FACTOR: Final = 3  # a piece is in the engine as input, as data and as effects
 SOON_MS: Final = 60_000  # a piece is executed within this time
+PACED_BYTES: Final = 32 << 10  # smaller pieces may belong to the last pause, so they neither rest nor wait
 _INFO: Final = (b"INFO", b"memory", b"stats")
 
 
@@ -51,6 +54,7 @@ class Pieces:
         self.move = incoming.move
         self.is_sealed = False
         self._ledger, self._host, self._engine, self._slots = ledger, ledger.host, engine, incoming.slots
+        self._may_concern = SlotFilter(incoming.slots, ledger.host.has_first_key_only).may_concern
         self._sender = NodeId("")
         self._next = offer + 1
         self._waiting: dict[int, MovePiece] = {}
@@ -61,6 +65,8 @@ class Pieces:
         self._failure: MoveFailed | None = None
         self._settling: Settling | None = None
         self._free_bytes: int | None = 0  # below maxmemory; None without that limit
+        self._pace = Pace(engine)
+        self._busy_since_us = self._rested_us = 0  # when the oldest running piece began, and the rest ends
         self._evictions = 0
         self._has_written = self._has_expiry = False
 
@@ -86,7 +92,8 @@ class Pieces:
 
     def on_effects(self, payload: bytes) -> None:
         """Fail the move if the committed entry `payload` has a client's change of an arriving key."""
-        for effect in outside_pieces(commands_in(payload)) if self._failure is None else ():
+        effects = filter(self._may_concern, outside_pieces(commands_in(payload)))
+        for effect in effects if self._failure is None else ():
             name = effect[0].upper()
             if name in FLUSHING:
                 self.fail(MoveFailed("a client has flushed it meanwhile", is_temporary=True))
@@ -108,6 +115,7 @@ class Pieces:
             except MoveFailed as failure:
                 self.fail(failure)
                 replies = []
+            self._plan_rest(piece)
             if number != self._offer:
                 self._answer(number, replies)
         try:
@@ -117,6 +125,13 @@ class Pieces:
             self.fail(failure)
         while self._failure is not None and self._waiting:
             self._answer(self._waiting.popitem()[0], [])
+
+    def _plan_rest(self, finished: MovePiece) -> None:
+        now_us = self._host.now_us()
+        work_us, self._busy_since_us = now_us - self._busy_since_us, now_us
+        if finished.memory_bytes >= PACED_BYTES and (rest_us := self._pace.add_work(work_us)):
+            self._rested_us = max(self._rested_us, now_us) + rest_us
+            self._host.call_later(self._rested_us - now_us, self.resume)
 
     def _is_finished(self, running: _Running) -> bool:
         _, piece, call = running
@@ -141,6 +156,8 @@ class Pieces:
         piece, host = self._waiting[self._next], self._host
         if host.served_term() is None or not host.are_foreign_keys_hidden():
             return False
+        if piece.memory_bytes >= PACED_BYTES and host.now_us() < self._rested_us:
+            return False
         if refusal := self._ledger.refusal or (piece.writes and host.disk_refusal()):
             raise MoveFailed(refusal)
         needed = piece.memory_bytes + sum(running.piece.memory_bytes for running in self._running)
@@ -160,6 +177,7 @@ class Pieces:
         host.expect_work(piece.memory_bytes)
         piece = replace(piece, writes=with_logged_expiries(piece.writes, host.wall_ms() + SOON_MS))
         writes = engine_commands(piece.writes)
+        self._busy_since_us = self._busy_since_us if self._running else host.now_us()
         self._running.append(_Running(self._next, piece, self._engine.send([*writes, *piece.reads, _INFO])))
         del self._waiting[self._next]
         return True

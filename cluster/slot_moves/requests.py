@@ -20,8 +20,8 @@ from azimuth.cluster.types import ShardId
 RESEND_US: Final = 100_000  # doubles with each repetition
 RESEND_DOUBLINGS_MAX: Final = 3
 REQUEST_ROUND_TRIPS: Final = 2  # one to the target and back, and one for its commit
-PIECE_BYTES: Final = 512 << 10  # of the engine's memory
-PIECE_COMMANDS: Final = 1_000
+PIECE_BYTES: Final = 1 << 20  # of the engine's memory
+PIECE_COMMANDS: Final = 2_000
 NEAR_PIECES_IN_FLIGHT: Final = 3  # more would only delay the target's clients, unless it is distant
 WORD_BYTES: Final = 40  # roughly what the engine needs for an element, besides its content
 _RESEND_BYTES_PER_US: Final = 2  # a large piece takes longer, and each repetition copies it
@@ -73,12 +73,13 @@ class Requests:
         self._writes.clear()
 
     def write(self, commands: Sequence[Command], memory_bytes: int) -> Steps:
-        """Add `commands` to the next piece, and send it if it is full."""
+        """Add `commands` to the next piece, after sending the previous one if it is full. So a caller can
+        still add reads to the piece that has its writes."""
+        if 2 * self._memory_bytes >= PIECE_BYTES or 2 * len(self._writes) >= PIECE_COMMANDS:
+            yield from self.send_piece()
         self._writes += commands
         self._memory_bytes += memory_bytes
         self.written += len(commands)
-        if 2 * self._memory_bytes >= PIECE_BYTES or 2 * len(self._writes) >= PIECE_COMMANDS:
-            yield from self.send_piece()
 
     def send_piece(
         self,

@@ -4,10 +4,11 @@
       └───────┴────────┴──────────┴───────────┴────────── gives up ────┘
 
 1. The target agrees to take the slots (OFFER).
-2. While the slots are served, their keys are copied (copier.py) and compared (verifier.py).
-3. What was written meanwhile is copied in rounds (CATCH_UP). If the rounds do not get shorter, the slots'
-   clients are held for a growing share of the time. The phase also lasts until the routers' read leases have
-   expired (node/router_leases.py).
+2. While the slots are served, their keys are copied (copier.py) and compared (verifier.py). Clients whose
+   writes outrun the copy are slowed (throttle.py).
+3. What was written meanwhile is copied in rounds (CATCH_UP), in which the backlog must shrink by one write
+   for every two that are copied. The phase also lasts until the routers' read leases have expired
+   (node/router_leases.py).
 4. Commands for the slots wait (HOLD), and so do all scripts and flushes, which can write keys that they do
    not name. Once the engine has run all earlier commands, their writes are copied too. A pause that exceeds
    its limit ends, and is tried again later.
@@ -21,11 +22,13 @@
 
 from collections.abc import Callable, Generator
 from enum import Enum
+from functools import partial
 from typing import Final
 
 from azimuth.cluster.shard.routing.slot_ownership import MoveId
+from azimuth.cluster.slot_moves.cleanup import Names
 from azimuth.cluster.slot_moves.context import MoveFailed, SlotLedger, Steps
-from azimuth.cluster.slot_moves.copier import DIRTY_KEYS_MAX, THROTTLE_LEVEL_MAX, Copier, Progress
+from azimuth.cluster.slot_moves.copier import DIRTY_KEYS_MAX, Copier, Progress
 from azimuth.cluster.slot_moves.engine_link import EngineLink
 from azimuth.cluster.slot_moves.messages import MoveAnswer, MoveGiven, MoveOffer, MoveOver
 from azimuth.cluster.slot_moves.requests import REQUEST_ROUND_TRIPS, Requests
@@ -41,9 +44,9 @@ HOLD_ROUND_TRIPS: Final = 10  # added to the limit: to settle, and for a few pie
 PAUSES_MAX: Final = 20
 SHORT_ROUND_US: Final = 30_000  # after such a round, the pause begins
 SHORT_ROUND_COMMANDS: Final = 20  # likewise
-THROTTLE_PERIOD_US: Final = 160_000  # at level n, clients are served for 1 / 2**n of each period
-THROTTLE_HOLD_US_MAX: Final = 2_000_000
-LAG_BYTES: Final = 32 << 20  # each multiple of unprocessed log raises the level
+SLACK_COMMANDS: Final = 2_000  # added to the limit for the backlog, for as long as the rounds get shorter
+THROTTLE_SILENCE_US: Final = 2_000_000  # slower clients do not help a target that is silent for so long
+LAG_BYTES: Final = 32 << 20  # with more unprocessed log for the moving slots, their writers are throttled
 
 
 class Phase(Enum):
@@ -84,6 +87,7 @@ class Export:
         bytes_per_s: int,
         on_held_changed: Callable[[], None],
         on_over: Callable[[Export], None],
+        on_decided: Callable[[Names], None],
     ) -> None:
         """Prepare a move, which begins with `resume`. `hold_us` limits the last pause; 0 is the default."""
         self.move = move
@@ -96,16 +100,16 @@ class Export:
         self.trouble = ""  # why the move ended before the slots were given
         self.gave_up = False  # it ended for a reason that would probably end the next attempt too
         self.was_cancelled = False
-        self.is_holding = False  # commands for the slots wait
+        self.is_pausing = False  # the last pause: commands for the slots wait, and all scripts and flushes
         self.ends_read_leases = False
         self._ledger, self._host, self._engine, self._log = ledger, ledger.host, engine, log
-        self._on_held_changed, self._on_over = on_held_changed, on_over
+        self._on_held_changed, self._on_over, self._on_decided = on_held_changed, on_over, on_decided
         self._hold_us, self._bytes_per_s = hold_us, bytes_per_s
         self._closed = ledger.record.closed
         self._target = Requests(self._host, move, to)
         self._copy: Copier | None = None
-        self._throttle_level = 0
-        self._until_us = 0  # when the pause, a part of the throttle's period, or the phase END is over
+        self._written_max: int | None = None  # the limit for the backlog is half of the distance to this
+        self._until_us = 0  # when the pause or the phase END is over
         self._steps: Steps | None = self._run()
         self._is_running = self._is_scheduled = False
 
@@ -116,17 +120,14 @@ class Export:
         return self.phase is not Phase.DECIDE
 
     @property
-    def is_pausing(self) -> bool:
-        """Whether the last pause has begun, in which scripts and flushes wait too."""
-        return self.is_holding and self.phase in (Phase.HOLD, Phase.DECIDE, Phase.TELL)
-
-    @property
     def _is_undecided(self) -> bool:
         return self.phase not in (Phase.DECIDE, Phase.TELL, Phase.END, Phase.OVER)
 
     def _enter(self, phase: Phase, *, holds: bool = False) -> None:
         assert phase in TRANSITIONS[self.phase], f"{self.phase} → {phase}"
-        self.phase, self.is_holding = phase, holds
+        self.phase, self.is_pausing, self._written_max = phase, holds, None
+        if holds or not self._is_undecided:
+            self._set_throttled(False)
         self.progress.steps += 1
         self._log.info("move_phase", phase=phase.value, commands=self._target.written)
         if self._copy is not None and not self._is_undecided:
@@ -134,9 +135,9 @@ class Export:
             self._copy = None
         self._on_held_changed()
 
-    def _set_holding(self, is_holding: bool) -> None:
-        if is_holding != self.is_holding:
-            self.is_holding = is_holding
+    def _set_pausing(self, is_pausing: bool) -> None:
+        if is_pausing != self.is_pausing:
+            self.is_pausing = is_pausing
             self._on_held_changed()
 
     # -- events ----------------------------------------------------------------------------------------
@@ -192,21 +193,24 @@ class Export:
         self.resume()
 
     def _throttle(self, copy: Copier) -> None:
-        """Hold or release the slots' clients, so that their writes do not outrun the copy."""
-        writes, now_us = copy.writes, self._host.now_us()
-        lag_level = (self._host.offsets()[0] - writes.offset) // LAG_BYTES
-        dirty_level = len(writes.dirty) // (2 * DIRTY_KEYS_MAX)
-        level = max(self._throttle_level, copy.scan_throttle_level, lag_level, dirty_level)
-        level = min(level, THROTTLE_LEVEL_MAX)
-        if not level or self._target.silence_us > THROTTLE_HOLD_US_MAX:
-            self._set_holding(False)
-            self._until_us = now_us
-        elif now_us >= self._until_us:
-            # Ticks are late on a busy node, so clients may have been served for longer than planned.
-            served_us = THROTTLE_PERIOD_US >> level
-            held_us = (served_us + now_us - self._until_us) * (2**level - 1)
-            self._until_us = now_us + (served_us if self.is_holding else min(held_us, THROTTLE_HOLD_US_MAX))
-            self._set_holding(not self.is_holding)
+        """Throttle the writers of the moving slots while the backlog is above its limit."""
+        writes, target = copy.writes, self._target
+        is_behind = writes.dirty_count > 2 * DIRTY_KEYS_MAX or writes.unparsed_bytes > LAG_BYTES
+        if self._written_max is not None:
+            is_behind |= (
+                target.written + 2 * (writes.dirty_count + writes.unparsed_effects) > self._written_max
+            )
+        self._set_throttled(is_behind and target.silence_us <= THROTTLE_SILENCE_US)
+
+    def _set_throttled(self, is_throttled: bool) -> None:
+        throttle = self._ledger.throttle
+        was_throttled = bool(throttle.slots)
+        if is_throttled:
+            throttle.apply(self.slots, self._host.now_us())
+        elif was_throttled:
+            throttle.release()
+        if is_throttled != was_throttled:
+            self._host.on_route_changed()
 
     def cancel(self) -> bool:
         """End the move and keep the slots. Returns False if it is too late for that."""
@@ -237,9 +241,9 @@ class Export:
         self._enter(Phase.COPY)
         copy = self._copy = Copier(host, self._engine, target, self.slots, self.progress, self._bytes_per_s)
         verifier = Verifier(copy)
-        yield from copy.copy_all()
+        yield from copy.copy_all(verifier.compare_batch)
         self._enter(Phase.VERIFY)
-        yield from verifier.compare_all()
+        yield from verifier.compare_rest()
         self._enter(Phase.CATCH_UP)
         # The decision adds left-over keys. Two moves in opposite directions must not wait for each other.
         while host.has_postponed_searches() and not self._ledger.table.arriving:
@@ -258,19 +262,21 @@ class Export:
                 self._enter(Phase.CATCH_UP)
             retry_us = host.now_us() + min(hold_us, HOLD_US)
             yield from verifier.unseal()
-            while host.now_us() < retry_us:
-                yield None
+            yield from copy.wait_until(partial(self._has_passed, retry_us))
         raise MoveFailed(
             f"the last writes could not be copied within the {hold_us // 1000} ms that clients may wait, "
             f"in {PAUSES_MAX} attempts. A shard is slow, or scripts run for longer: try again, if necessary "
             "with a longer --pause-ms"
         )
 
+    def _has_passed(self, time_us: int) -> bool:
+        return self._host.now_us() >= time_us
+
     def _catch_up(self, copy: Copier, verifier: Verifier, hold_us: int) -> Steps:
         """Copy the latest writes in rounds, until another round would not shorten the pause."""
         host, target, last_us = self._host, self._target, 0
-        while not host.maybe_end_read_leases():
-            yield None
+        yield from copy.wait_until(host.maybe_end_read_leases)
+        self._limit_backlog(copy, SLACK_COMMANDS)
         while True:
             began_us, written = host.now_us(), target.written
             yield from copy.advance_to_engine()
@@ -281,10 +287,16 @@ class Export:
             if round_us <= SHORT_ROUND_US or target.written - written <= SHORT_ROUND_COMMANDS:
                 return
             if last_us and 4 * round_us > 3 * last_us:
-                if 4 * round_us <= hold_us or self._throttle_level == THROTTLE_LEVEL_MAX:
+                if 4 * round_us <= hold_us or self._ledger.throttle.is_at_limit:
                     return
-                self._throttle_level += 1
+                self._limit_backlog(copy, 0)
             last_us = round_us
+
+    def _limit_backlog(self, copy: Copier, slack: int) -> None:
+        """Lower the limit for the backlog to its present size plus `slack`."""
+        backlog = copy.writes.dirty_count + copy.writes.unparsed_effects
+        written_max = self._target.written + 2 * (backlog + slack)
+        self._written_max = written_max if self._written_max is None else min(self._written_max, written_max)
 
     def _pause(self, copy: Copier, verifier: Verifier, hold_us: int) -> Generator[int | None, None, bool]:
         """Hold the slots' clients, complete the copy and propose the decision. Returns False if that was not
@@ -311,13 +323,18 @@ class Export:
         if not self.is_pausing:
             return False
         yield from verifier.seal(lambda: self.is_pausing)
-        committed = host.offsets()[0]
-        while writes.offset < committed:
-            yield from writes.parse_next(committed)
+        yield from writes.parse_committed()
+        if self.is_pausing and writes.dirty_count and writes.changes == changes:
+            # Keys have expired meanwhile, which a target with a slower clock would still have.
+            yield from copy.copy_dirty(follows=False)
+            yield from self._target.send_piece(is_last=True)
+            yield from self._target.drain()
+            yield from writes.parse_committed()
         while self.is_pausing and writes.changes == changes and not copy.large:
             if self._ledger.record.closed != self._closed:  # the target has not committed the same
                 raise MoveFailed("the removal of a shard has begun meanwhile")
             if self._ledger.give(self.slots, self.to):
+                self._on_decided(copy.names)
                 self._enter(Phase.DECIDE, holds=True)
                 return True
             yield None
@@ -334,7 +351,7 @@ class Export:
         until_us = host.now_us() + TELL_US + REQUEST_ROUND_TRIPS * host.round_trip_us
         self._target.ask(MoveGiven(ledger.record.ownership.encode()))
         while not self._target.are_answered:
-            self._set_holding(host.now_us() <= until_us)
+            self._set_pausing(host.now_us() <= until_us)
             yield None
         yield from self._end()
 

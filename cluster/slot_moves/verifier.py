@@ -1,9 +1,9 @@
 """Compares the target's copy with the source's keys before a slot move is decided.
 
-Each shard scans its keys once more while the slots are served. Both must have the same names, and the same
-digest for each name. A value whose digest would block the engine is compared by the checksums of its windows
-(value_types/comparison.py). Dirty keys are left out, because they are copied afterwards; RESTORE verifies
-their payloads' checksums.
+Each batch of the source's scan is read again in both shards after its copy, and must have the same digest for
+each name. The target is then scanned for names that the source lacks. A value whose digest would block the
+engine is compared by the checksums of its windows (value_types/comparison.py). Dirty keys are left out,
+because they are copied afterwards; RESTORE verifies their payloads' checksums.
 
 A key from a snapshot is compared while it is followed: the target reads each window after exactly those
 effects that the source had executed. The lengths of all followed keys are compared in the last pause.
@@ -12,22 +12,29 @@ Expiry explains some differences, and so does an engine that loads a number in a
 differs is copied again. If that changes the target's digest in a way that expiry cannot, the move fails.
 """
 
-from collections.abc import Callable, Generator, Sequence
+from collections.abc import Callable, Generator, Iterable, Sequence
 from functools import partial
+from itertools import batched
 from typing import Any, Final
 
 from azimuth.cluster.rdb.encoding import quoted
 from azimuth.cluster.shard.routing.slots import keys_in
-from azimuth.cluster.slot_moves import copier
 from azimuth.cluster.slot_moves.context import MoveFailed, Steps
-from azimuth.cluster.slot_moves.copier import ABSENT, NO_EXPIRY, Copier, batches_of
+from azimuth.cluster.slot_moves.copier import (
+    ABSENT,
+    NO_EXPIRY,
+    READ_FIELDS_MAX,
+    Copier,
+    Sizes,
+    batches_of,
+    scan_command,
+)
 from azimuth.cluster.slot_moves.messages import DIGEST, Command
 from azimuth.cluster.slot_moves.reads import WINDOW_ELEMENTS_MAX, is_allowed, summaries, without_errors
 from azimuth.cluster.value_types.comparison import Read, Scope, next_step
 from azimuth.cluster.value_types.table import compare_value, value_type
 
 DIGEST_BYTES_MAX: Final = 256 << 10
-UNMEASURED_BYTES_MAX: Final = 512  # if no key is larger, a whole step of a scan is digested at once
 DIFFERENCES_MAX: Final = 1_000  # more are examined before the scan continues
 WINDOW_MEAN_BYTES: Final = 1 << 20
 WINDOW_ATTEMPTS: Final = 5
@@ -40,27 +47,43 @@ class Verifier:
     def __init__(self, copy: Copier) -> None:
         self._copy = copy
         self._engine, self._target, self._writes = copy.engine, copy.target, copy.writes
-        self._differences: dict[bytes, tuple[Command, object]] = {}  # a read, and the target's reply
+        self._differences: dict[bytes, Command] = {}  # each key with the read that has shown it
         self._expiring: list[bytes] = []  # the followed keys that `seal` has given their expiry times
 
-    def compare_all(self) -> Steps:
-        """Compare the keys of both shards. Raises MoveFailed if the copy is wrong."""
-        ours = theirs = b"0"
-        while ours or theirs:
-            scanned: list[Any] = []
-            if theirs:
-                scan = (b"SCAN", theirs, b"COUNT", b"%d" % copier.SCAN_KEYS)
-                yield from self._target.send_piece([scan], scanned.extend)
-            if ours:
-                ours, keys, _ = yield from self._copy.scan(ours)
-                yield from self._compare_values(self._clean(keys))
-            if theirs:
-                while not scanned:
-                    yield None
-                cursor, keys = scanned[0]
-                theirs = b"" if cursor == b"0" else cursor
-                yield from self._find_extra_keys(keys_in(self._copy.slots, keys))
-            yield from self._limit_backlog()
+    def compare_batch(self, sizes: Sizes) -> Steps:
+        """Compare the values of keys that have been copied. Raises MoveFailed if a copy is wrong."""
+        keys, large = self._clean(sizes), []
+        if max(sizes.values()) > DIGEST_BYTES_MAX:
+            large = [key for key in keys if sizes[key] > DIGEST_BYTES_MAX]
+            keys = [key for key in keys if sizes[key] <= DIGEST_BYTES_MAX]
+        if keys:
+            yield from self._compare([(*DIGEST, *keys)])
+        if large:
+            yield from self._compare((yield from self._length_reads(large)))
+        for key in large:
+            yield from self._compare_windows(key, self._compare_clean_window, WINDOW_ELEMENTS_MAX)
+        yield from self._limit_differences()
+
+    def compare_rest(self) -> Steps:
+        """Look for keys that only the target has, compare the large keys, and examine all differences. Raises
+        MoveFailed if the copy is wrong."""
+        pages: list[Any] = []
+        yield from self._target.send_piece([scan_command(b"0")], pages.extend)
+        cursor, scanned, written = b"", 0, self._target.written
+        while cursor != b"0":
+            while not pages:
+                yield None
+            cursor, keys = pages.pop()
+            if cursor != b"0":
+                yield from self._target.send_piece([scan_command(cursor)], pages.extend)
+            yield from self._find_extra_keys(keys_in(self._copy.slots, keys))
+            yield from self._limit_differences()
+            scanned += len(keys)
+            yield from self._copy.end_step(copies_backlog=self._target.written <= written + scanned // 2)
+        for batch in batches_of(
+            (yield from self._copy.measure(self._clean(sorted(self._writes.ever_large))))
+        ):
+            yield from self.compare_batch(batch)
         yield from self._examine_differences()
         yield from self.compare_rebuilt()
 
@@ -70,28 +93,16 @@ class Verifier:
             key, limit = self._copy.rebuilt.popitem()
             yield from self._compare_windows(key, self._compare_followed_window, limit.elements_max)
 
-    def _limit_backlog(self) -> Steps:
-        """Examine the differences and copy the dirty keys, if there are many of either."""
-        if len(self._differences) > DIFFERENCES_MAX or len(self._writes.dirty) > copier.DIRTY_KEYS_MAX:
+    def _limit_differences(self) -> Steps:
+        if len(self._differences) > DIFFERENCES_MAX:
             yield from self._examine_differences()
-            yield from self._copy.copy_backlog()
 
-    def _clean(self, keys: Sequence[bytes]) -> list[bytes]:
+    def _clean(self, keys: Iterable[bytes]) -> list[bytes]:
         """Return those of `keys` that have not been written since they were copied."""
         dirty, followed, large = self._writes.dirty, self._writes.followed, self._copy.large
+        if not (dirty or followed or large):
+            return list(keys)
         return [key for key in keys if key not in dirty and key not in followed and key not in large]
-
-    def _compare_values(self, keys: Sequence[bytes]) -> Steps:
-        sizes = dict.fromkeys(keys, 0)
-        if self._copy.largest_bytes > UNMEASURED_BYTES_MAX:
-            sizes = yield from self._copy.measure(keys)
-        large = [key for key, size in sizes.items() if size > DIGEST_BYTES_MAX]
-        for batch in batches_of({key: size for key, size in sizes.items() if size <= DIGEST_BYTES_MAX}):
-            yield from self._compare([(*DIGEST, *batch)])
-        if large:
-            yield from self._compare((yield from self._length_reads(large)))
-        for key in large:
-            yield from self._compare_windows(key, self._compare_clean_window, WINDOW_ELEMENTS_MAX)
 
     def _compare_windows(
         self, key: bytes, compare: Callable[[bytes, list[Command]], _Continues], count: int
@@ -107,7 +118,7 @@ class Verifier:
                 return  # a module's value, which has arrived in one payload with a checksum
             elif not (yield from compare(key, reads)):
                 return
-            yield from self._limit_backlog()
+            yield from self._copy.end_step()
 
     def _compare_clean_window(self, key: bytes, reads: list[Command]) -> _Continues:
         yield from self._compare(reads)
@@ -119,6 +130,8 @@ class Verifier:
         between the reads or the expiry of a field can explain it."""
         copy, target, followed = self._copy, self._target, self._writes.followed
         for _ in range(WINDOW_ATTEMPTS):
+            if followed.get(key) and reads[0][0] == b"HMGET":
+                return (yield from self._compare_expiring_fields(key, reads[0][2:]))
             call = yield from self._engine.read([*reads, (b"EXISTS", key)])
             ours, theirs = summaries(reads, call.replies[:-1]), list[Any]()
             yield from copy.advance(call.begin)
@@ -133,11 +146,27 @@ class Verifier:
             yield from target.drain()
             if ours == theirs:
                 return True
-            if followed[key] and reads[0][0] == b"HMGET":
-                yield from copy.copy_fields(key, reads[0][2:])
-                return True
         self._writes.mark_dirty([key])
         return False
+
+    def _compare_expiring_fields(self, key: bytes, fields: Sequence[bytes]) -> _Continues:
+        """Compare those `fields` of a followed hash that are not dirty. A field may expire between the two
+        reads, so they are compared in small groups, and a group that differs is copied again."""
+        call = yield from self._engine.read([(b"HMGET", key, *fields)])
+        yield from self._copy.advance(call.end)
+        if key not in self._writes.followed:
+            return False
+        dirty, theirs = self._writes.dirty_fields.get(key, ()), list[Any]()
+        clean = [it for it in zip(fields, call.replies[0], strict=True) if it[0] not in dirty]
+        groups = [tuple(zip(*group, strict=True)) for group in batched(clean, READ_FIELDS_MAX, strict=False)]
+        reads = [(b"HMGET", key, *names) for names, _ in groups]
+        ours = summaries(reads, [list(values) for _, values in groups])
+        yield from self._target.send_piece(reads, theirs.extend)
+        yield from self._target.drain()
+        for read, here, there in zip(reads, ours, theirs, strict=True):
+            if here != there:
+                yield from self._copy.copy_fields(key, read[2:])
+        return True
 
     def _length_reads(self, keys: Sequence[bytes]) -> Generator[int | None, None, list[Command]]:
         call = yield from self._engine.read([(b"TYPE", key) for key in keys])
@@ -150,12 +179,14 @@ class Verifier:
 
     def _note_differences(self, reads: Sequence[Command], ours: Sequence[Any], theirs: Sequence[Any]) -> None:
         for read, here, there in zip(reads, ours, theirs, strict=True):
-            if read[:2] == DIGEST:
-                for key, our_digest, their_digest in zip(read[2:], here, there, strict=True):
-                    if our_digest != their_digest:
-                        self._differences[key] = (*DIGEST, key), [their_digest]
-            elif here != there:
-                self._differences[read[1]] = read, there
+            if here == there:
+                continue
+            if read[:2] != DIGEST:
+                self._differences[read[1]] = read
+                continue
+            for key, our_digest, their_digest in zip(read[2:], here, there, strict=True):
+                if our_digest != their_digest:
+                    self._differences[key] = (*DIGEST, key)
 
     def _find_extra_keys(self, theirs: Sequence[bytes]) -> Steps:
         """Compare the number of keys for one step of the target's scan, and note those that only it has."""
@@ -163,9 +194,11 @@ class Verifier:
             call = yield from self._engine.read([(b"EXISTS", *keys)])
             if call.replies != [len(keys)]:
                 present = yield from self._copy.measure(keys)
-                self._differences.update((key, ((b"EXISTS", key), 1)) for key in keys if key not in present)
+                self._differences.update((key, (b"EXISTS", key)) for key in keys if key not in present)
 
     def _examine_differences(self) -> Steps:
+        """Copy the keys that have differed again, between two reads of the target. A client's write may have
+        caused a difference, and may have been copied since, so only these two replies count."""
         yield from self._target.drain()
         differences, self._differences = self._differences, {}
         if not differences:
@@ -173,18 +206,16 @@ class Verifier:
         yield from self._copy.advance_to_engine()
         keys = self._clean(list(differences))
         watched = self._writes.watched = dict.fromkeys(keys, False)
+        replies_before: list[Any] = []
+        yield from self._target.send_piece([differences[key] for key in keys], replies_before.extend)
         yield from self._copy.copy_again(keys, follows=False)
         yield from self._copy.advance_to_engine()
-        expires = dict(watched)
-
-        def check(replies: Sequence[Any]) -> None:
-            for key, after in zip(expires, replies, strict=True):
-                before = differences[key][1]
-                if not (expires[key] and (before in _NO_KEY or after in _NO_KEY)):
-                    _require_equal([key], [before], [after])
-
-        yield from self._target.send_piece([differences[key][0] for key in expires], check)
+        expires, replies_after = dict(watched), list[Any]()
+        yield from self._target.send_piece([differences[key] for key in keys], replies_after.extend)
         yield from self._target.drain()
+        for key, before, after in zip(keys, replies_before, replies_after, strict=True):
+            if key in expires and not (expires[key] and (before in _NO_KEY or after in _NO_KEY)):
+                _require_equal([key], [before], [after])
 
     def seal(self, is_held: Callable[[], bool]) -> Steps:
         """Compare the followed keys, give them their expiry times, and make the target hold back flushes.

@@ -24,6 +24,7 @@ from azimuth.cluster.slot_moves.effects import (
     DELETING,
     FLUSHING,
     WITHOUT_KEYS,
+    SlotFilter,
     logged_at_source,
     written_keys,
 )
@@ -34,6 +35,7 @@ from azimuth.cluster.types import Offset, Slot
 READ_AHEAD_BYTES: Final = 4 << 20  # the rest stays in the log
 PARSE_BYTES: Final = 128 << 10  # in one turn of the event loop
 POSTPONED_BYTES_MAX: Final = 16 << 20  # the rest stays in the log
+SAMPLE_BYTES: Final = 4 << 20  # the share of the moving slots in the log is estimated from about so much
 FOLLOWED_MAX: Final = 1_000  # besides the keys from snapshots; each lengthens the last pause a little
 _REPLACING: Final = frozenset(b"SET SETEX PSETEX MSETEX GETEX RESTORE SORT".split())
 _MOVING_ELEMENTS: Final = frozenset({b"LMOVE", b"RPOPLPUSH"})
@@ -63,6 +65,9 @@ class Writes:
         self.watched: dict[bytes, bool] = {}  # with whether the key expires; removed when it becomes dirty
         self.changes = 0  # the effects that expiry and eviction cannot explain
         self._host, self._slots = host, slots
+        self._may_concern = SlotFilter(slots, host.has_first_key_only).may_concern
+        # The recently parsed bytes, and the number and bytes of their effects on the moving slots
+        self._sample_bytes, self._moving_effects, self._moving_bytes = 1, 0, 0
         self._log = host.read_log()
         self.offset = self._log.offset
         self._unparsed = bytearray()
@@ -72,6 +77,21 @@ class Writes:
 
     def close(self) -> None:
         self._log.close()
+
+    @property
+    def dirty_count(self) -> int:
+        """The number of dirty keys and fields."""
+        return len(self.dirty) + sum(map(len, self.dirty_fields.values()))
+
+    @property
+    def unparsed_effects(self) -> int:
+        """An estimate of the committed effects on the moving slots that follow `offset`."""
+        return (self._host.offsets()[0] - self.offset) * self._moving_effects // self._sample_bytes
+
+    @property
+    def unparsed_bytes(self) -> int:
+        """An estimate of the size of the `unparsed_effects`."""
+        return (self._host.offsets()[0] - self.offset) * self._moving_bytes // self._sample_bytes
 
     def read_ahead(self) -> None:
         """Read committed effects into memory, so that the log can be compacted."""
@@ -91,11 +111,22 @@ class Writes:
         effects = bytes(self._unparsed[: min(PARSE_BYTES, end - self.offset)])
         del self._unparsed[: len(effects)]
         self.offset = Offset(self.offset + len(effects))
-        for effect in commands_in(effects, 0, reader=self._reader):
+        if self._sample_bytes > SAMPLE_BYTES:
+            self._sample_bytes, self._moving_effects, self._moving_bytes = (
+                self._sample_bytes // 2, self._moving_effects // 2, self._moving_bytes // 2
+            )  # fmt: skip
+        self._sample_bytes += len(effects)
+        for effect in filter(self._may_concern, commands_in(effects, 0, reader=self._reader)):
             if (name := effect[0].upper()) not in WITHOUT_KEYS:
                 self._on_effect(name, effect)
         if len(effects) == PARSE_BYTES:
             yield 0
+
+    def parse_committed(self) -> Steps:
+        """Process all effects that are committed now."""
+        end = self._host.offsets()[0]
+        while self.offset < end:
+            yield from self.parse_next(end)
 
     def begin_postponing(self) -> None:
         """Postpone the effects on followed keys, because the target has only a part of some of those keys.
@@ -103,8 +134,12 @@ class Writes:
         self._postponed, self._postponed_bytes = deque(), 0
 
     @property
+    def is_postponing(self) -> bool:
+        return self._postponed is not None
+
+    @property
     def can_postpone_more(self) -> bool:
-        return self._postponed_bytes < POSTPONED_BYTES_MAX
+        return not self.is_postponing or self._postponed_bytes < POSTPONED_BYTES_MAX
 
     def end_postponing(self) -> Steps:
         """Process the postponed effects."""
@@ -127,6 +162,13 @@ class Writes:
         for key in keys if self.dirty else ():
             self.dirty.pop(key, None)
 
+    def mark_fields_copied(self, key: bytes, fields: Iterable[bytes]) -> None:
+        dirty = self.dirty_fields.get(key, {})
+        for field in fields:
+            dirty.pop(field, None)
+        if not dirty:
+            self.dirty_fields.pop(key, None)
+
     def _on_effect(self, name: bytes, effect: list[bytes]) -> None:
         if name in FLUSHING:
             raise MoveFailed("a client has flushed the shard meanwhile", is_temporary=True)
@@ -134,6 +176,8 @@ class Writes:
         written = effect[1:] if keys is None else written_keys(name, keys)
         if not (moving := [key for key in written if key_slot(key) in self._slots]):
             return
+        self._moving_effects += 1
+        self._moving_bytes += sum(map(len, effect))
         if self._postponed is not None and not self.followed.keys().isdisjoint(moving):
             self._postponed.append(effect)
             self._postponed_bytes += memory_of(effect)

@@ -102,3 +102,22 @@ def test_slot_with_large_values_moves_there_and_back_under_writes(make_cluster):
             assert move.result()["moved"] == 1
             compare(client)
         assert client.object("idletime", f"{MOVING}idle") >= 5_000
+
+
+def test_large_hash_with_expiring_fields_is_sent_once_while_it_is_written(make_cluster):
+    cluster, rng, key, fields = make_cluster(shards=2, replicas=0), random.Random(1), f"{MOVING}hash", 20_000
+    with cluster.client() as client, ThreadPoolExecutor(1) as pool:
+        expected = {str(field): rng.randbytes(150).hex() for field in range(fields)}
+        client.hset(key, mapping=expected)
+        client.execute_command("HPEXPIREAT", key, LATER_MS, "FIELDS", 1, "0")
+        move = pool.submit(azimuth_json, cluster, "slots", "move", str(key_slot(b"b")), "--to", "0002")
+        while not move.done():  # a few fields in each window of the comparison
+            changes = {str(field): rng.randbytes(8).hex() for field in range(1, fields, 1_000)}
+            client.hset(key, mapping=changes)
+            expected |= changes
+        assert move.result()["moved"] == 1
+        assert client.hgetall(key) == expected
+        calls = client.info("commandstats", target_nodes=client.get_node_from_key(key))["cmdstat_hset"][
+            "calls"
+        ]
+    assert calls < fields // 4

@@ -38,8 +38,8 @@ MUTANTS = (
     Mutant(
         why="scripts of other slots run during the last pause",
         file="cluster/slot_moves/manager.py",
-        old="self.export is not None and self.export.is_pausing",
-        new="False",
+        old="return self.export is not None and self.export.is_pausing",
+        new="return False",
         test=_WITH_CLIENTS,
     ),
     Mutant(

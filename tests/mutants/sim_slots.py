@@ -63,10 +63,17 @@ MUTANTS = (
     ),
     Mutant(
         why="what a move that was given up has left behind is not deleted",
-        file="cluster/slot_moves/manager.py",
-        old="found := keys_in(slots,",
-        new="found := keys_in(frozenset(),",
+        file="cluster/slot_moves/cleanup.py",
+        old="keys = keys_in(self.slots,",
+        new="keys = keys_in(frozenset(),",
         test=regression(37),
+    ),
+    Mutant(
+        why="the source does not delete the keys that it has given away",
+        file="cluster/slot_moves/copier.py",
+        old="        self.names.add(keys)\n        self._host",
+        new="        self._host",
+        test="tests/node/test_slot_copy_under_writes.py::test_source_is_scanned_once_unless_the_names_need_too_much_memory",
     ),
     Mutant(
         why="a slot is taken again before the leftovers of the last time are gone",

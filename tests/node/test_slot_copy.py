@@ -72,6 +72,14 @@ def test_renewed_key_survives_its_expiry_at_the_target_after_a_failed_pause(foll
     assert client.call("PEXPIRETIME", "{b}list") == 1 << 42
 
 
+def test_deletion_that_the_source_logs_during_the_seal_reaches_the_target():
+    move = Move()
+    move.stall_at(is_last)
+    move.source.node.clients.lanes.execute((b"UNLINK", b"{b}text"), lambda reply: None)  # like an expiry
+    move.world.run(SECOND // 20)
+    assert move.finish().call("DBSIZE") == 1 and not move.export.left
+
+
 def test_followed_key_does_not_expire_at_the_target_before_the_pause(monkeypatch):
     monkeypatch.setattr(copier, "FOLLOWED_BYTES", 1)
     move = Move()
@@ -103,7 +111,6 @@ def test_wrong_copy_is_reported_and_the_source_keeps_its_data(damage, expiry):
 
 
 def test_large_value_with_the_right_length_and_a_wrong_element_is_reported(monkeypatch):
-    monkeypatch.setattr(verifier, "UNMEASURED_BYTES_MAX", 0)
     monkeypatch.setattr(verifier, "DIGEST_BYTES_MAX", 0)
     move = Move()
     execute = move.target.engine.exec

@@ -6,8 +6,19 @@ from unittest.mock import Mock
 import pytest
 
 from azimuth.cluster.shard.routing.slots import key_slot
-from azimuth.cluster.slot_moves import copier, reads, requests, source, writes
+from azimuth.cluster.slot_moves import (
+    cleanup,
+    copier,
+    pace,
+    reads,
+    requests,
+    source,
+    throttle,
+    verifier,
+    writes,
+)
 from azimuth.cluster.slot_moves.messages import MovePiece
+from azimuth.cluster.slot_moves.source import Phase
 from tests.node.sharded_world import FIRST, SECOND, SECOND_SHARD, with_shards
 
 pytestmark = pytest.mark.nightly
@@ -74,7 +85,7 @@ def test_other_slots_writes_do_not_throttle_a_slot_during_the_copy_of_a_large_ke
     for _ in range(20):
         world.run(SECOND // 50)
         client.call("SET", "{c}", "x" * 300)
-        was_held |= export.is_holding
+        was_held |= bool(moves.throttle.slots)
     assert was_held == is_throttled
     snapshot.is_stalled = False
     world.run_until(lambda: moves.export is None)
@@ -142,15 +153,126 @@ def test_key_that_an_effect_only_reads_is_not_copied_again(effect):
     assert list(found.dirty) == [b"{b}new"]
 
 
-def test_throttled_command_does_not_time_out(monkeypatch):
+def set_keys(client, numbers):
+    return client.call("MSET", *(it for number in numbers for it in (f"{{b}}{number}", 1)))
+
+
+def test_only_the_writer_that_outruns_a_move_waits_and_it_does_not_time_out(monkeypatch):
+    monkeypatch.setattr(source, "DIRTY_KEYS_MAX", 1)
+    monkeypatch.setattr(throttle, "PERIOD_US_MAX", 3 * SECOND)
     world = with_shards()
-    node, client = world.primary(FIRST).node, world.client(world.primary(FIRST))
-    monkeypatch.setattr(source, "THROTTLE_PERIOD_US", 3 * node.settings.unavailable_wait_us)
-    monkeypatch.setattr(copier.Copier, "scan_throttle_level", 1)
-    client.call("SET", "{b}", "x" * 100)
-    export = node.moves.start({key_slot(b"b")}, SECOND_SHARD, bytes_per_s=1)
-    world.run_until(lambda: export.is_holding)
-    assert client.call("SET", "{b}", 1) == b"OK"
+    node = world.primary(FIRST).node
+    heavy, light = (world.client(world.primary(FIRST)) for _ in range(2))
+    heavy.call("SET", "{b}", "x" * 100)
+    node.moves.start({key_slot(b"b")}, SECOND_SHARD, bytes_per_s=1)
+    world.run(SECOND)
+    set_keys(heavy, range(3))
+    world.run(15 * SECOND)
+    period_ends_us = node.moves.throttle.period_ends_us
+    world.run_until(lambda: node.moves.throttle.period_ends_us != period_ends_us)
+    heavy.replies.clear()
+    for words in (("INCR", "{b}0"), ("INCR", "{b}0"), ("MULTI",), ("INCR", "{b}0"), ("EXEC",)):
+        heavy.send(*words)
+    assert [light.call("GET", "{b}1", within_us=SECOND // 20) for _ in range(3)] == [b"1"] * 3
+    assert light.call("INCR", "{b}1", within_us=SECOND // 20) == 2
+    assert [light.call("INCR", "{c}", within_us=SECOND // 20) for _ in range(3)] == [1, 2, 3]
+    world.run(2 * node.settings.unavailable_wait_us)
+    assert heavy.replies == [2]
+    world.run(2 * SECOND)
+    assert heavy.replies == [2, 3, b"OK", b"QUEUED"]
+    world.run(3 * SECOND)
+    assert heavy.replies[4:] == [[4]]
+
+
+@pytest.mark.parametrize("is_large", [False, True])
+def test_low_rate_limit_does_not_throttle_writers(is_large, monkeypatch):
+    for module in (copier, source):
+        monkeypatch.setattr(module, "DIRTY_KEYS_MAX", 10)
+    monkeypatch.setattr(source, "LAG_BYTES", 1_000)
+    monkeypatch.setattr(copier, "SNAPSHOT_BYTES", 150)
+    monkeypatch.setattr(requests, "PIECE_COMMANDS", 8)
+    world = with_shards()
+    moves, client = world.primary(FIRST).node.moves, world.client(world.primary(FIRST))
+    client.call("RPUSH", "{b}list", *["x" * 100] * (3 if is_large else 1))
+    snapshot = SlowSnapshot(moves.host.offsets()[0])
+    monkeypatch.setattr(moves.host, "read_snapshot", lambda keys: snapshot)
+    export = moves.start({key_slot(b"b")}, SECOND_SHARD, bytes_per_s=1)
+    world.run(SECOND)
+    for first in range(0, 200, 4):
+        set_keys(client, range(first, first + 4))
+        world.run(SECOND // 50)
+        assert not moves.throttle.slots
+    assert export.phase is Phase.COPY and (snapshot.unread == [b"2"]) == is_large
+    assert len(world.primary(SECOND_SHARD).engine.keys()) > 180
+
+
+def test_move_ends_although_pipelines_write_faster_than_it_copies(monkeypatch):
+    for module in (copier, source):
+        monkeypatch.setattr(module, "DIRTY_KEYS_MAX", 100)
+    monkeypatch.setattr(requests, "PIECE_COMMANDS", 2)
+    world, numbers = with_shards(), count()
+    moves, client = world.primary(FIRST).node.moves, world.client(world.primary(FIRST))
+    set_keys(client, range(-100, 0))
+    export, was_throttled = moves.start({key_slot(b"b")}, SECOND_SHARD, hold_us=SECOND // 20), False
+    written = 100
+    while set(client.replies) == {b"OK"}:
+        assert written < 5_000, f"the move does not get beyond {export.phase}"
+        client.replies.clear()
+        for _ in range(20):
+            client.send("SET", f"{{b}}{next(numbers)}", 1)
+        world.run_until(lambda: len(client.replies) == 20, 30 * SECOND)
+        written += client.replies.count(b"OK")
+        was_throttled |= bool(moves.throttle.slots)
+    assert was_throttled and not export.left and not moves.throttle.slots
+    assert world.client(world.primary(SECOND_SHARD)).call("DBSIZE") == written
+
+
+def test_keys_that_are_deleted_during_the_comparison_are_no_difference(monkeypatch):
+    monkeypatch.setattr(copier, "DIRTY_KEYS_MAX", 0)
+    monkeypatch.setattr(copier, "SCAN_KEYS", 5)
+    monkeypatch.setattr(verifier, "DIGEST_BYTES_MAX", 0)
+    world = with_shards()
+    moves, client = world.primary(FIRST).node.moves, world.client(world.primary(FIRST))
+    set_keys(client, range(40))
+    export = moves.start({key_slot(b"b")}, SECOND_SHARD)
+    world.run_until(lambda: export.phase is Phase.VERIFY)
+    assert client.call("UNLINK", *(f"{{b}}{number}" for number in range(35))) == 35
+    assert export.phase is Phase.VERIFY
+    world.run_until(lambda: moves.export is None)
+    assert not export.trouble and world.client(world.primary(SECOND_SHARD)).call("DBSIZE") == 5
+
+
+@pytest.mark.parametrize(("names_bytes_max", "scans"), [(10_000, 1), (0, 2)])
+def test_source_is_scanned_once_unless_the_names_need_too_much_memory(names_bytes_max, scans, monkeypatch):
+    monkeypatch.setattr(cleanup, "NAMES_BYTES_MAX", names_bytes_max)
+    monkeypatch.setattr(cleanup, "SCAN_KEYS", 4)
+    world, numbers, cursors = with_shards(), count(10), []
+    member = world.primary(FIRST)
+    moves, client = member.node.moves, world.client(member)
+    set_keys(client, range(10))
+    client.call("SET", "{c}", 1)
+    send, execute = moves.engine.send, moves.host.execute
+    moves.engine.send = lambda commands: cursors.extend(it[:2] for it in commands) or send(commands)
+    moves.host.execute = lambda words, on_reply: cursors.append(words[:2]) or execute(words, on_reply)
+    moves.start({key_slot(b"b")}, SECOND_SHARD)
+    while set_keys(client, [next(numbers)]) == b"OK":
+        pass
+    world.run_until(lambda: not moves.busy)
+    assert next(numbers) > 12 and list(member.engine.keys()) == [b"{c}"]
+    assert cursors.count((b"SCAN", b"0")) == scans
+
+
+@pytest.mark.parametrize(("client_commands", "rest_us"), [(0, 0), (10, 3_000), (10_000, 20_000)])
+def test_move_rests_for_its_clients_at_most_as_long_as_it_has_worked(client_commands, rest_us):
+    steps = count()
+
+    def probe(commands):
+        own = 1_000 * (step := next(steps))
+        info = b"total_commands_processed:%d" % (own + step * client_commands)
+        return Mock(replies=[info], sent_before=own)
+
+    paced = pace.Pace(Mock(send=probe))
+    assert [paced.add_work(20_000) for _ in range(4)] == [0, 0, rest_us, rest_us]
 
 
 def test_last_pause_handles_only_the_written_key_however_many_keys_move():

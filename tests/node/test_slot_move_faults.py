@@ -6,7 +6,7 @@ from itertools import count
 import pytest
 
 from azimuth.cluster.shard.routing.slots import key_slot
-from azimuth.cluster.slot_moves import copier, manager, pieces, requests, source
+from azimuth.cluster.slot_moves import cleanup, copier, pieces, requests, source
 from azimuth.cluster.slot_moves.messages import MoveAnswer, MoveOver, MovePiece, MoveRequest
 from azimuth.cluster.types import ShardId
 from tests.node.sharded_world import FIRST, SECOND, SECOND_SHARD, key_of, with_shards
@@ -20,7 +20,7 @@ class Move:
     """Two shards, of which the first has keys in two slots that are about to move, and in one that stays."""
 
     def __init__(self, monkeypatch):
-        for module in (copier, manager):
+        for module in (copier, cleanup):
             monkeypatch.setattr(module, "SCAN_KEYS", 4)
         monkeypatch.setattr(requests, "PIECE_COMMANDS", 4)
         world = self.world = with_shards()

@@ -81,7 +81,8 @@ def test_planned_failover_does_not_wait_for_the_deletion_of_moved_keys(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The deletion takes time in proportion to the number of keys, here 3 s."""
-    monkeypatch.setattr("azimuth.cluster.slot_moves.manager.SCAN_KEYS", 1)
+    monkeypatch.setattr("azimuth.cluster.slot_moves.cleanup.SCAN_KEYS", 1)
+    monkeypatch.setattr("azimuth.cluster.slot_moves.cleanup.NAMES_BYTES_MAX", -1)
     world = with_shards()
     first = world.primary("0001")
     key, other = key_of(world, FIRST), key_of(world, FIRST, "o")

@@ -217,10 +217,22 @@ def test_shard_with_search_indexes_moves_in_smaller_parts(has_indexes, parts):
     assert len(nodes.requests) == parts
 
 
-def test_large_move_is_split_and_its_progress_covers_all_parts():
+def test_large_move_scans_once_unless_it_is_interrupted():
     nodes = Nodes(dict.fromkeys(range(5456), MB))
-    nodes.move("0-5455", bytes_per_s=7)
-    assert [(it.hold_ms, it.bytes_per_s) for it in nodes.requests] == [(0, 7)] * moving.PARTS_MAX
+    nodes.move("0-5455")
+    assert len(nodes.requests) == 1
+
+
+def test_interrupted_large_move_is_split_and_its_progress_covers_all_parts():
+    nodes = Nodes(dict.fromkeys(range(5456), MB))
+
+    def report(progress):
+        nodes.result = {"trouble": "a failover"} if len(nodes.requests) == 1 else {}
+        if len(nodes.requests) > 1:
+            nodes.reports.append(progress)
+
+    nodes.move("0-5455", report, bytes_per_s=7)
+    assert [(it.hold_ms, it.bytes_per_s) for it in nodes.requests] == [(0, 7)] * (1 + moving.PARTS_MAX)
     texts = [it.as_part() for it in nodes.reports]
     percentages = [round(Job(1, "", "", {}, "", text, 0).percentage) for text in texts]
     assert percentages == sorted(percentages) and {0, 50, 100} <= {*percentages}

@@ -324,6 +324,10 @@ class EngineHost(SessionHost, Protocol):
         """Why the shard's primary refuses writes, or "" if it accepts them."""
         ...
 
+    def maybe_admit_write(self, client_id: int, slot: Slot | None) -> bool:
+        """Count a client's write. Returns False if it must wait, because it would outrun a move of `slot`."""
+        ...
+
     @property
     def holds_scripts(self) -> bool:
         """Whether all scripts have to wait, because they could use keys of slots that are being given

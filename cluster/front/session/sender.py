@@ -101,6 +101,8 @@ class Sender:
         is_for_any_shard = spec.full_name in command_sets.NEED_OWN_LANE or spec.full_name == "client|unblock"
         if is_for_any_shard and host.server_state.routes_to_shards():
             route = Route.LEADER  # the lane chooses among the shards that have a primary
+        if write and route is Route.PRIMARY and node and not node.maybe_admit_write(self._client.id, slot):
+            route = Route.WAIT
         if route is Route.WAIT:
             if node is not None and node.is_paused:  # as in Valkey, the timeout begins after CLIENT PAUSE
                 self._timeout.continue_with(None)

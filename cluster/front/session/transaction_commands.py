@@ -320,6 +320,8 @@ class TransactionCommands:
                 or (node.holds_scripts and not ALL_SCRIPTS.isdisjoint(transaction.specs))
             )
         )
+        if node is not None and transaction.writes and route is Route.PRIMARY:
+            awaits_move = awaits_move or not node.maybe_admit_write(self._client.id, transaction.slot)
         if route is Route.WAIT or awaits_move:
             self._pipeline.wait_for_primary(command, transaction.slot)
             return

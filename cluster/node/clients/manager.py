@@ -545,6 +545,9 @@ class Clients(Part):
     def blocks_writes_to_any_key(self) -> bool:
         return self._context.moves.blocks_writes_to_any_key
 
+    def maybe_admit_write(self, client_id: int, slot: Slot | None) -> bool:
+        return self._context.moves.throttle.maybe_admit(client_id, slot)
+
     @property
     def holds_scripts(self) -> bool:
         return self._context.moves.holds_scripts or self.foreign_slots.holds_scripts
@@ -691,6 +694,7 @@ class Clients(Part):
             self.now_us() >= self._staleness.expiry_us,
             held,
             moving,
+            context.moves.throttle.period_ends_us,
             self._reachable_leader is None,
         )
 
@@ -993,11 +997,11 @@ class Clients(Part):
         context = self._context
         if self.forwarder is not None:
             self.forwarder.update_native_path()
-        held = context.moves.table.held
-        rules = context.topology, self.shard_map.ownership, held
+        held, throttled = context.moves.table.held, context.moves.throttle.slots
+        rules = context.topology, self.shard_map.ownership, held, throttled
         if any(a is not b for a, b in zip_longest(rules, self._native_slot_inputs)):
             self._native_slot_inputs = rules
-            native_path.own(self.shard_map.slots_of(context.shard.id), held)
+            native_path.own(self.shard_map.slots_of(context.shard.id), held | throttled)
         native_path.set_policy(self.native_policy())
 
     def _native_route(self) -> NativeRoute | None:
@@ -1049,6 +1053,11 @@ class Clients(Part):
         except Err:
             return None
         return spec.keys(effect) or (None if "write" in spec.flags else ())
+
+    def has_first_key_only(self, effect: list[bytes]) -> bool:
+        assert self.table is not None, "an engine that serves has told its commands"
+        spec = self.table.specs.get(effect[0].decode("latin-1").lower())
+        return spec is not None and spec.key_at == 1 and spec.varies is None and not spec.subcommands
 
     # -- commands that the front answers ---------------------------------------------------------------------
 

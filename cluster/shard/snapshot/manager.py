@@ -86,6 +86,7 @@ SENDING_FACTOR = 8  # log kept for a fetching follower, as a multiple of the log
 FALLBACK_POLL_US = 1_000_000  # interval of requests for a copy, and of checks for free memory
 FAILED_FORKS_MAX = 2  # after so many in a row, the next snapshot is replayed
 OVERDUE_FACTOR = 4  # a log is overdue if it is this many times longer than wanted
+ARRIVING_FACTOR = 16  # the log may be this many times longer while a slot move fills the shard
 JOB_POLL_US = 100_000  # a received snapshot waits for the end of a running job
 FREEING_US = 2_000_000  # the time until deleted files show up as free space
 OFFER_VALID_US = 5_000_000  # a leader repeats its offer sooner while a follower needs the snapshot
@@ -144,6 +145,8 @@ class SnapshotsHost(Protocol):
         """The cluster's encoded users and ACLs in hex, as a snapshot manifest stores them."""
         ...
 
+    @property
+    def has_arriving_slots(self) -> bool: ...
     def call_later(self, delay_us: int, callback: Callable[[], None]) -> None: ...
     def send(self, to: NodeId, message: PeerMessage) -> None: ...
     def make_snapshot_engine(self, events: EngineEvents) -> Engine: ...
@@ -413,7 +416,17 @@ class ShardSnapshots:
         return now_us - self._last_us >= self._policy.retry_us and self._is_log_too_long()
 
     def _is_log_too_long(self) -> bool:
-        return self._behind(self.newest) >= OVERDUE_FACTOR * self._log_bytes_wanted
+        is_long = self._behind(self.newest) >= OVERDUE_FACTOR * self._log_bytes_wanted
+        return is_long and not self._awaits_end_of_move()
+
+    def _awaits_end_of_move(self) -> bool:
+        """Return whether a long log should wait for the end of an incoming slot move. Each snapshot would
+        save the keys that have arrived once more, so a large move would take longer than its size implies."""
+        if not self._host.has_arriving_slots:
+            return False
+        behind, wanted = self._behind(self.newest), int(self._log_bytes_wanted)
+        next_bytes = behind + (0 if self.newest is None else self.newest.size)
+        return behind < ARRIVING_FACTOR * wanted and self.has_free_space(2 * wanted + next_bytes)
 
     @property
     def overdue_log_bytes(self) -> int:
@@ -528,7 +541,7 @@ class ShardSnapshots:
         wanted = int(self._log_bytes_wanted * spread)
         if self._replica.is_loading and self.has_free_space(wanted + (0 if newest is None else newest.size)):
             wanted *= 2
-        if self._behind(newest) >= wanted:
+        if self._behind(newest) >= wanted and not self._awaits_end_of_move():
             return True
         return now_us - self._last_us >= self._policy.age_us * spread
 

@@ -160,6 +160,7 @@ class _NodeJobs:
             self._require(
                 lambda it: slots <= it.record.leftovers, "continues a cleanup whose record has ended"
             )
+        if words[0] in (b"SCAN", b"UNLINK"):
             self._count_batch("cleanup")
         execute(words, on_reply)
 

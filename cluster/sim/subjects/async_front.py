@@ -94,6 +94,9 @@ class AsyncFront:
         self._waiting: list[Client] = []
         self._session_count = 0
 
+    def maybe_admit_write(self, client_id: int, slot: Slot | None) -> bool:
+        return True
+
     def open_session(self, transport: Transport, address: str) -> Session:
         self._session_count += 1
         session = Session(self._session_count, self, transport, address)

@@ -51,7 +51,7 @@ ATTEMPTS_MIN: Final = 3  # to start a move before that timeout counts, because a
 STARTS_MAX: Final = 10  # of a move that failovers or flushes keep ending
 RETRY_S_MAX: Final = 2.0
 PLANS_MAX: Final = 3  # of one rebalancing, while other commands move slots too
-# A failed move starts from zero, so a large one is split. But each part scans both shards.
+# An interrupted move starts from zero, so a large one is then split. But each part scans both shards.
 PART_BYTES: Final = 256 << 20
 PARTS_MAX: Final = 8
 # Broad searches wait for the end of a part, so a shard with indexes moves in smaller ones.
@@ -322,7 +322,7 @@ class SlotMover:
         return "the move has stopped: `azimuth slots list` shows where the slots are"
 
     def _move(self, slots: Sequence[SlotRange], to: ShardId, later: Sequence[Planned]) -> None:
-        left, part_slots, starts, trouble = 0, 0, 0, ""
+        left, part_slots, starts, trouble, is_interrupted = 0, 0, 0, "", False
         while True:
             owners = self.read_owners()
             if not _moves_to(owners, slots, to):
@@ -350,15 +350,17 @@ class SlotMover:
             if trouble := self.check(remaining) or (self._describe_leftovers(move) if starts else ""):
                 self._note_cleanups()
                 continue
-            part_slots = max(part_slots, -(-move.count // self._count_parts(move)))
-            trouble = self._start(split_ranges(move.slots, part_slots)[0], remaining)
+            is_interrupted |= starts > 0
+            if (parts := self._count_parts(move, is_interrupted=is_interrupted)) > 1:
+                part_slots = max(part_slots, -(-move.count // parts))
+            trouble = self._start(split_ranges(move.slots, part_slots or move.count)[0], remaining)
             starts += not trouble
 
-    def _count_parts(self, move: Planned) -> int:
+    def _count_parts(self, move: Planned, *, is_interrupted: bool) -> int:
         size = self._estimate_bytes(move.source, move.slots)
         if self._has_indexes:
             return min(INDEXED_PARTS_MAX, 1 + size // INDEXED_PART_BYTES)
-        return min(PARTS_MAX, 1 + size // PART_BYTES)
+        return min(PARTS_MAX, 1 + size // PART_BYTES) if is_interrupted else 1
 
     def _take_result(self) -> str:
         """Return why the command's last move has failed, or "". Raises AzimuthError if a repetition would

@@ -387,3 +387,19 @@ def test_node_that_starts_on_a_full_disk_deletes_its_older_snapshot_and_log(has_
     follower.run_for(200_000)
     assert [one.index for one in follower.snapshots.kept] == [newest]
     assert follower.storage.first_index == newest + 1
+
+
+@pytest.mark.parametrize("has_move_ended", [False, True])
+def test_snapshot_waits_for_the_end_of_an_incoming_move_unless_the_log_is_very_long(
+    has_move_ended, monkeypatch
+):
+    monkeypatch.setattr("azimuth.cluster.node.node.Node.has_arriving_slots", True)
+    follower = Forks().follower
+    follower.tell(400)
+    follower.run_for(500_000)
+    assert follower.snapshots.newest is None and not snapshot_problems(follower.node)
+    if has_move_ended:
+        monkeypatch.undo()
+    else:
+        follower.tell(1_200)
+    follower.until(lambda: follower.snapshots.newest is not None)

@@ -13,7 +13,7 @@ from azimuth.cluster.sim.kernel.config import PlannedFault
 from azimuth.cluster.sim.kernel.phases import MOVE_PHASES
 from azimuth.cluster.sim.key_slots import tag_slot
 from azimuth.cluster.sim.move_clients import MoveClients
-from azimuth.cluster.slot_moves import copier, manager, verifier
+from azimuth.cluster.slot_moves import cleanup, copier, verifier
 from azimuth.cluster.slot_moves.messages import MovePiece
 from tests.sim.regressions.stage import MS, SECOND, Stage
 
@@ -36,7 +36,8 @@ class MoveStage(Stage):
 
 
 def test_no_cleanup_outlives_its_record_when_commits_are_slow(monkeypatch):
-    monkeypatch.setattr(manager, "SCAN_KEYS", 1)
+    monkeypatch.setattr(cleanup, "SCAN_KEYS", 1)
+    monkeypatch.setattr(cleanup, "NAMES_BYTES_MAX", -1)  # so that the cleanup scans
     stage = MoveStage(resting_keys=120, job_key_us=2 * MS)
 
     def script():
@@ -115,7 +116,7 @@ def test_first_shard_does_not_report_the_slots_of_a_removed_shard():
 @pytest.mark.parametrize("damage", DAMAGES)
 def test_damaged_copy_is_found_by_the_move_or_else_by_the_checker(monkeypatch, damage, is_verified):
     if not is_verified:
-        monkeypatch.setattr(verifier.Verifier, "compare_all", lambda self: iter(()))
+        monkeypatch.setattr(verifier.Verifier, "_examine_differences", lambda self: iter(()))
     stage = MoveStage(replicas=1)
 
     def script():
@@ -130,7 +131,7 @@ def test_damaged_copy_is_found_by_the_move_or_else_by_the_checker(monkeypatch, d
 
 def test_changed_expiry_time_is_reported(monkeypatch):
     monkeypatch.setitem(DAMAGES, "time", lambda restore: [(*restore[:2], b"%d" % (1 << 43), *restore[3:])])
-    monkeypatch.setattr(verifier.Verifier, "compare_all", lambda self: iter(()))
+    monkeypatch.setattr(verifier.Verifier, "_examine_differences", lambda self: iter(()))
     stage = MoveStage(replicas=1)
 
     def script():

@@ -360,12 +360,13 @@ def _swapped_back_at_once() -> list[str]:
     def script() -> None:
         first, second = (stage.node(move.primary(shard)).inner.moves for shard in (SHARD, TARGET))
         slots = [Slot(0)], [Slot(16383)]
-        first._sweeping = second._sweeping = object()  # no cleanup begins
+        sweeps = first._sweep, second._sweep
+        first._sweep = second._sweep = lambda slots: None  # no cleanup begins
         exports = first.start(slots[0], TARGET), second.start(slots[1], SHARD)
         stage.until(lambda: all(it.phase is Phase.OVER for it in exports), "both slots are given", SECOND)
         stage.expect(bool(first.record.leftovers and second.record.leftovers), "a shard has no leftovers")
         exports = first.start(slots[1], TARGET), second.start(slots[0], SHARD)
-        first._sweeping = second._sweeping = None
+        first._sweep, second._sweep = sweeps
         stage.until(lambda: not any(it.left for it in exports), "both slots are back", 5 * SECOND)
 
     return stage.play(script)
