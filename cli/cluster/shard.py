@@ -135,7 +135,7 @@ def remove(shard: str, directory: Path, as_json: bool) -> None:
         azimuth slots rebalance --without 0004 && azimuth shard remove 0004
     """
     launcher = Launcher(directory)
-    with progress(f"removing shard {shard}") as on_progress:
+    with progress(f"removing shard {shard}", in_pipe=True) as on_progress:
         removed = remove_shard(launcher, shard, on_progress)
     if removed.warning:
         click.echo(f"azimuth: warning: {removed.warning}", err=True)
