@@ -33,7 +33,9 @@ from azimuth.cluster.slot_moves.requests import memory_of
 from azimuth.cluster.types import Offset, Slot
 
 READ_AHEAD_BYTES: Final = 4 << 20  # the rest stays in the log
-PARSE_BYTES: Final = 128 << 10  # in one turn of the event loop
+PARSE_BYTES: Final = 128 << 10  # of small effects, in one turn of the event loop
+SMALL_EFFECT_BYTES: Final = 40
+LARGE_EFFECTS_FACTOR: Final = 16  # so many times more bytes of large effects take no longer
 POSTPONED_BYTES_MAX: Final = 16 << 20  # the rest stays in the log
 SAMPLE_BYTES: Final = 4 << 20  # the share of the moving slots in the log is estimated from about so much
 FOLLOWED_MAX: Final = 1_000  # besides the keys from snapshots; each lengthens the last pause a little
@@ -71,6 +73,7 @@ class Writes:
         self._log = host.read_log()
         self.offset = self._log.offset
         self._unparsed = bytearray()
+        self._work_bytes = 0  # the parsing since the last break, as bytes of small effects
         self._reader = hiredis.Reader()
         self._postponed: deque[list[bytes]] | None = None
         self._postponed_bytes = 0
@@ -116,10 +119,13 @@ class Writes:
                 self._sample_bytes // 2, self._moving_effects // 2, self._moving_bytes // 2
             )  # fmt: skip
         self._sample_bytes += len(effects)
-        for effect in filter(self._may_concern, commands_in(effects, 0, reader=self._reader)):
+        commands = list(commands_in(effects, 0, reader=self._reader))
+        for effect in filter(self._may_concern, commands):
             if (name := effect[0].upper()) not in WITHOUT_KEYS:
                 self._on_effect(name, effect)
-        if len(effects) == PARSE_BYTES:
+        self._work_bytes += SMALL_EFFECT_BYTES * len(commands) + len(effects) // LARGE_EFFECTS_FACTOR
+        if self._work_bytes >= PARSE_BYTES:
+            self._work_bytes = 0
             yield 0
 
     def parse_committed(self) -> Steps:
