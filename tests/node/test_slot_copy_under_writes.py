@@ -78,7 +78,7 @@ def test_other_slots_writes_do_not_throttle_a_slot_during_the_copy_of_a_large_ke
     client.call("RPUSH", "{b}list", 1, 2)
     snapshot = SlowSnapshot(moves.host.offsets()[0])
     monkeypatch.setattr(moves.host, "read_snapshot", lambda keys: snapshot)
-    export = moves.start({key_slot(b"b")}, SECOND_SHARD)
+    moves.start({key_slot(b"b")}, SECOND_SHARD)
     world.run_until(lambda: snapshot.unread == [b"2"])
     client.call("RPUSH", "{b}list", 3)
     was_held = False
