@@ -155,7 +155,9 @@ class _Search:
         if self._knn is not None:
             total = min(total, self._knn.nearest)
             hits = sorted(hits, key=attrgetter("distance"))[: self._knn.nearest]
-        hits = sort_by(hits, attrgetter("sort_value"), descending=self._is_descending)
+        is_in_order = self._is_sorted_by_distance and all(hit.sort_value == hit.distance for hit in hits)
+        if self._is_descending or not is_in_order:
+            hits = sort_by(hits, attrgetter("sort_value"), descending=self._is_descending)
         page = [hit.parts for hit in hits[self._offset : self._offset + self._count]]
         for parts in page:
             for part in self._added:
@@ -175,10 +177,12 @@ class _Search:
             value = float(score[0] if isinstance(score, list) else score)  # a list has an explanation
         else:
             value = MISSING if parts[b"sortkey"] is None else from_typed(parts[b"sortkey"])
+            if self._is_sorted_by_distance:
+                return _Hit(value, checked_distance(value), parts)
             self._check_not_highlighted(value, parts.get(b"extra_attributes"))
         if self._knn is None:
             return _Hit(value, 0.0, parts)
-        typed = parts[b"sortkey" if self._is_sorted_by_distance else b"required_fields"]
+        typed = parts[b"required_fields"]
         distance = from_typed(typed[self._knn.distance] if isinstance(typed, dict) else typed)
         return _Hit(value, checked_distance(distance), parts)
 

@@ -18,6 +18,7 @@ that change or drop indexes. The statistics count every caller, and the stamp ou
 state of an alias, or of an index without a stamp, is never reused.
 """
 
+from functools import lru_cache
 from typing import Final, NamedTuple
 
 import msgpack
@@ -27,6 +28,7 @@ from azimuth.cluster.lua_files import load_lua
 from azimuth.cluster.search.queries.definitions import RECORDS
 from azimuth.cluster.search.queries.plan import Words
 
+STATES_CACHED: Final = 16  # nearly every query returns the same state as the one before
 EXPIRY_ROUNDS_MAX: Final = 10  # each deleted match makes room for another, which may have expired too
 
 _CHECK: Final = load_lua(
@@ -54,6 +56,7 @@ def command_to_check(
     return b"EVAL_RO", _CHECK, b"0", index, b"%d" % waits_for_queue, known, *expiry_check
 
 
+@lru_cache(STATES_CACHED)
 def without_version(content: bytes) -> bytes:
     """Return the content of the reply to `command_to_check` as it is sent to other nodes."""
     if not content:
@@ -64,6 +67,7 @@ def without_version(content: bytes) -> bytes:
     return bytes(msgpack.packb(fields[:-1], use_bin_type=False))
 
 
+@lru_cache(STATES_CACHED)
 def read_state(content: bytes) -> IndexState | None:
     """Decode the content of the reply to `command_to_check`. Returns None if there is no such index."""
     if not content:

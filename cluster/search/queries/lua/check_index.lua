@@ -3,11 +3,18 @@
 -- luacheck: read globals as_map describe stamp_of text
 include('helpers.lua')
 include('stamp.lua')
--- 'f[tl]' selects FT.* and the FLUSH commands.
+-- The prefixes select FT.* and the FLUSH commands. A plain search is much faster than a pattern.
 local function version_of(stamp)
-  local parts, stats = {stamp}, redis.call('INFO', 'commandstats'):lower()
-  for name, counters in stats:gmatch('cmdstat_(f[tl][^:]*):(%S*)') do
-    if not ('__READS__'):find(' ' .. name .. ' ', 1, true) then parts[#parts + 1] = name .. counters end
+  local parts, stats = {stamp}, redis.call('INFO', 'commandstats')
+  for _, prefix in ipairs({'_FT', '_ft', '_fl'}) do
+    local at = stats:find(prefix, 1, true)
+    while at do
+      local colon, line_end = stats:find(':', at, true), stats:find('\r', at, true)
+      if not ('__READS__'):find(' ' .. stats:sub(at + 1, colon - 1):lower() .. ' ', 1, true) then
+        parts[#parts + 1] = stats:sub(at, line_end)
+      end
+      at = stats:find(prefix, line_end, true)
+    end
   end
   table.sort(parts)
   return redis.sha1hex(table.concat(parts, ' '))

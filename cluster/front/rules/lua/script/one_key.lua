@@ -6,7 +6,7 @@ local function is_owned(slot)
   slots = slots or ask()
   if slots:sub(1, 1) == 'x' then
     local at = -1 - bit.rshift(slot, 2)
-    return bit.band(tonumber(slots:sub(at, at), 16), bit.lshift(1, slot % 4)) > 0
+    return bit.band(tonumber(slots:sub(at, at), 16), 2 ^ (slot % 4)) > 0
   end
   for first, last in slots:gmatch('(%d+)-(%d+)') do
     if slot >= first + 0 and slot <= last + 0 then return true end
