@@ -6,7 +6,7 @@ ends on any event that the node would otherwise handle too late: a message, a wr
 starts to wait, or the C extension returning the log.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Protocol
 
 
@@ -53,14 +53,14 @@ class Ticks:
         self._quiesce_us = self._node.quiesce_us()
         self._wait(self._quiesce_us)
 
-    def before_message(self) -> None:
-        """Tick now if the node has been skipping ticks while idle. Call this before delivering a Raft
-        message.
+    def before_messages(self, messages: Iterable[object]) -> None:
+        """Tick now if the node has been skipping ticks while idle. Call this before delivering `messages`.
 
-        The message may reset the election timer. A later tick would then add the idle time to the timer that
-        was just reset, and could trigger an election.
+        A Raft message may reset the election timer. A later tick would then add the idle time to the timer
+        that was just reset, and could trigger an election.
         """
-        if self._is_quiescent and self._now_us() - self._last_us >= self._tick_us:
+        is_overdue = self._is_quiescent and self._now_us() - self._last_us >= self._tick_us
+        if is_overdue and any(getattr(message, "needs_tick", True) for message in messages):
             self.tick()
 
     def end_quiescence(self) -> None:

@@ -1,4 +1,4 @@
-"""Gossip between nodes, twice a second: each shard's leader, nodes that clients should avoid, and the
+"""Gossip between nodes, up to twice a second: each shard's leader, nodes that clients should avoid, and the
 versions of the user, slot and member records.
 
 Gossip also carries the side messages of the node's parts, each in an envelope. Side messages may be lost,
@@ -30,6 +30,9 @@ from azimuth.cluster.shard.routing.members import shard_of
 from azimuth.cluster.types import NodeId, ShardId
 
 SMALL_CLUSTER_SHARDS_MAX: Final = 4
+# Changes are sent at once, so periodic gossip only repairs losses. It slows down while nothing changes.
+QUIET_AFTER_US: Final = 10_000_000
+QUIET_INTERVAL_US: Final = 3_000_000
 
 
 class Gossiping(Part):
@@ -56,6 +59,8 @@ class Gossiping(Part):
         self._newly_connected: set[NodeId] = set()  # members that got no gossip since their handshake
         self._loading = False  # as last announced
         self._silent: tuple[NodeId, ...] = ()
+        self._state: object = None  # what the last periodic gossip was about
+        self._quiet_from_us = self._round_us = 0
         self._handlers: dict[str, Callable[[NodeId, bytes], None]] = {
             Tag.SETTINGS: lambda sender, body: settings.on_update(sender, body),
             Tag.MEMORY: parameters.memory.on_gossip,
@@ -72,7 +77,7 @@ class Gossiping(Part):
         leader also repeats to its members that it is loading, because one may have been down.
         """
         context = self._context
-        if context.peers:
+        if context.peers and self._maybe_begin_round(now_us):
             peer = self._rng.choice(context.peers)
             self._send(peer, 0, self._periodic_side_messages(peer), with_all_leaders=True)
         leader, is_loading = context.raft.leader, context.shard_map.health.is_loading
@@ -83,11 +88,25 @@ class Gossiping(Part):
                 if member.id != leader:
                     self.send(member.id)
 
+    def _maybe_begin_round(self, now_us: int) -> bool:
+        """Return whether the periodic gossip is due, and note the time if so."""
+        context, shard_map = self._context, self._context.shard_map
+        versions = context.users.access.version, context.roster.versions(), self._settings.record.digest
+        state = shard_map.snapshot(), shard_map.ownership, versions, self._loading, self._silent
+        if state != self._state:
+            self._state, self._quiet_from_us = state, now_us + QUIET_AFTER_US
+        if self._quiet_from_us <= now_us < self._round_us + QUIET_INTERVAL_US:
+            return False
+        self._round_us = now_us
+        return True
+
     def on_serving_changed(self, serving: Serving) -> None:
         self.update_health(self._context.host.now_us())
 
     def on_handshake(self, peer: NodeId) -> None:
-        """Name all leaders in the next gossip to `peer`, if it is a member of this shard."""
+        """Name all leaders in the next gossip to `peer`, if it is a member of this shard. Any peer may have
+        missed changes, so the periodic gossip speeds up."""
+        self._state = None
         if self._is_member(peer):
             self._newly_connected.add(peer)
 

@@ -622,7 +622,7 @@ class NodeProcess:
         return self.node.quiesce_us()
 
     def _on_peer_messages(self, peer: NodeId, messages: Sequence[PeerMessage]) -> None:
-        self._ticks.before_message()
+        self._ticks.before_messages(messages)
         self.node.on_peer_messages(peer, messages)
 
     def _on_config_reloaded(self, config: ClusterConfig) -> None:

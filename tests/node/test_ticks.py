@@ -4,6 +4,7 @@ from collections import Counter
 
 import pytest
 
+from azimuth.cluster.shard.routing.gossip import Gossip
 from tests.support.node_world import Member, World
 
 pytestmark = pytest.mark.nightly
@@ -61,3 +62,23 @@ def test_quiescence_does_not_delay_detection_of_a_dead_leader() -> None:
     world.run(1_000_000)
     world.crash(primary.id)
     world.primary(within_us=700_000, but=primary.id)
+
+
+def test_idle_cluster_sends_fewer_messages_and_gossip_causes_no_tick(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(World, "native", False)
+    world = World(shards=2)
+    gossip, deliver = [], world.deliver
+
+    def count_and_deliver(sender, to, message):
+        gossip.extend([message] * isinstance(message, Gossip))
+        deliver(sender, to, message)
+
+    world.deliver = count_and_deliver
+    counts = []
+    for unobserved_us in (3_000_000, 12_000_000):
+        world.run(unobserved_us)
+        gossip.clear()
+        world.run(6_000_000)
+        counts.append(len(gossip))
+    assert counts[1] < 0.6 * counts[0]
+    assert not any(message.needs_tick for message in gossip)

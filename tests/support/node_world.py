@@ -441,7 +441,7 @@ class World:
                 if target.greeted.get(sender.id) != handshake:
                     target.greeted[sender.id] = handshake
                     target.node.on_handshake(sender.id, handshake)
-                target.host.ticks.before_message()
+                target.host.ticks.before_messages([message])
                 target.node.on_peer_messages(sender.id, [message])
 
         self.at(self.now + self.rng.randint(100, 2_000), arrive, [self.members[to]])

@@ -7,6 +7,8 @@ Packet loss delays only some messages, and one probe a second would mostly miss 
 member sends several probes in each of the next rounds, and counts each peer's slowest answer. It does not if
 late event loops explain that answer, because the probes would slow a busy machine down further.
 
+While the shard commits nothing and all is well, a member probes only in every second round.
+
 Load explains latency, because it would move with the primary: a late event loop on either side, the bytes of
 the log, and an announced large operation (grace.py).
 
@@ -33,6 +35,7 @@ from azimuth.cluster.wal.writer import DiskTotals
 
 ROUND_US: Final = 1_000_000
 PROBES_PER_ROUND_MAX: Final = 8
+IDLE_AFTER_ROUNDS: Final = 10
 REPORT_AGE_US_MAX: Final = 3 * ROUND_US
 FLOOR_US: Final = 50_000  # a lower latency is never slow
 FLOORS_PER_ELECTION_TIMEOUT: Final = 20  # long timeouts, as on a slow machine, raise the floor
@@ -66,6 +69,7 @@ class HealthMonitor(Part):
         floor_us = max(FLOOR_US, raft.election_timeout_min_ms * 1000 // FLOORS_PER_ELECTION_TIMEOUT)
         self._round_trip_us_max = floor_us + 2 * raft.round_trip_us  # a later answer is late
         self._extra_probes_until_us = 0
+        self._commit_index = self._idle_rounds = 0
         self.detectors = {
             Component.DISK: SlownessDetector(floor_us),
             Component.ENGINE: SlownessDetector(floor_us),
@@ -198,8 +202,19 @@ class HealthMonitor(Part):
         self.clocks.update_skew()
         for known in self._peers.values():
             known.has_probed, known.round_trip_us = False, None
-        self._send_probes()
-        self._schedule_extra_probe(PROBES_PER_ROUND_MAX - 1)
+        is_well = not self._report.is_suspect and context.host.now_us() >= self._extra_probes_until_us
+        is_idle = is_well and context.raft.commit_index == self._commit_index
+        self._commit_index, self._idle_rounds = (
+            context.raft.commit_index,
+            self._idle_rounds + 1 if is_idle else 0,
+        )
+        if not self._skips_round:
+            self._send_probes()
+            self._schedule_extra_probe(PROBES_PER_ROUND_MAX - 1)
+
+    @property
+    def _skips_round(self) -> bool:
+        return self._idle_rounds > IDLE_AFTER_ROUNDS and self._idle_rounds % 2 == 1
 
     def _schedule_extra_probe(self, left: int) -> None:
         context, wait_us = self._context, ROUND_US // PROBES_PER_ROUND_MAX
@@ -225,7 +240,7 @@ class HealthMonitor(Part):
         samples = {
             Component.DISK: None if self._disk is None else self._disk.sample(context.raft, now_us),
             Component.ENGINE: None if engine is None else self._engine.sample(engine),
-            Component.LINKS: self._sample_links(),
+            Component.LINKS: None if self._skips_round else self._sample_links(),
         }
         load_us = LAG_TURNS * max(self._lags_us) + max(0, context.raft.clock.grace_until_us - now_us)
         reports = [known.report for known in self._recent().values()]

@@ -29,6 +29,7 @@ from azimuth.cluster.types import Log, NodeId
 
 PASS_INTERVAL_S: Final = 10.0
 IDLE_FACTOR: Final = 10  # while nothing is written, pause this many times as long as a pass took
+IDLE_PAUSE_S: Final = 120.0  # and for as long as nothing has been written, up to this
 THROTTLE_FACTOR: Final = 50  # in the background, sleep this many times as long as a read took
 THROTTLE_S_MAX: Final = 2.0
 BACKGROUND_RETRY_S: Final = 1.0
@@ -111,7 +112,7 @@ class ConsistencyChecker:
     async def run_in_background(self) -> None:
         """Run the throttled consistency check repeatedly, until cancelled. The check runs only while this
         node is the primary."""
-        checked_offset, idle_until = None, 0.0
+        checked_offset, idle_since, idle_until = None, 0.0, 0.0
         while True:
             await self._sleep_past_client_pause(PASS_INTERVAL_S)
             replica = self._node.replica
@@ -126,7 +127,9 @@ class ConsistencyChecker:
                 continue
             if not result.skipped and not self._known:
                 now = time.monotonic()
-                checked_offset, idle_until = offset, now + IDLE_FACTOR * (now - started - self._paused_s)
+                idle_since = idle_since if offset == checked_offset else now
+                pause_s = IDLE_FACTOR * (now - started - self._paused_s)
+                checked_offset, idle_until = offset, now + max(pause_s, min(now - idle_since, IDLE_PAUSE_S))
 
     async def _sleep_past_client_pause(self, seconds: float) -> None:
         """Sleep for `seconds`, and then while CLIENT PAUSE is active: a read would delete expired keys."""

@@ -8,8 +8,9 @@ import os
 import re
 import resource
 import sys
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from contextlib import suppress
+from functools import lru_cache
 from pathlib import Path, PurePosixPath
 from typing import Final, NamedTuple
 
@@ -18,6 +19,8 @@ UNLIMITED_BYTES: Final = 1 << 60  # cgroup v1 writes "no limit" as a number abov
 OOM_SCORE_FIRST: Final = 1000
 LOW_FRACTION: Final = 0.1  # a pool is low on memory if less than this part is available …
 LOW_BYTES_MAX: Final = 512 << 20  # … and less than this
+_PROCESS_SIZES: Final = re.compile(r"\nVm(Data|Size|RSS):\s+(\d+)")
+_FIELD: Final = re.compile(r"^([^\s:]+):?[ \t]+(\d+)( kB)?$", re.MULTILINE)
 
 
 class MemoryPool(NamedTuple):
@@ -37,7 +40,7 @@ def memory_pools(root: Path = ROOT) -> list[MemoryPool]:
     meminfo = _fields(root / "proc/meminfo")
     total = meminfo.get("MemTotal") or os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
     pools = [MemoryPool("", total, meminfo.get("MemAvailable", total))]
-    for name, directory in _cgroups(root):
+    for name, directory in _cgroups(root, _text(root / "proc/self/cgroup")):
         stat = _fields(directory / "memory.stat")
         limits = [
             _number(directory / file) for file in ("memory.max", "memory.high", "memory.limit_in_bytes")
@@ -72,10 +75,13 @@ def has_memory_for(pools: Iterable[MemoryPool], size: int) -> bool:
     return exhausted_pool(after, size) is None
 
 
-def _cgroups(root: Path) -> Iterator[tuple[str, Path]]:
-    """Yield the path and directory of this process's memory cgroup and of its visible ancestors."""
+@lru_cache(1)  # reading the mounts takes longer than reading the limits
+def _cgroups(root: Path, membership: str) -> list[tuple[str, Path]]:
+    """Return the path and directory of this process's memory cgroup and of its visible ancestors.
+    `membership` is the text of /proc/self/cgroup."""
+    found = []
     own: dict[str, PurePosixPath] = {}  # by the type of the file system
-    for line in _text(root / "proc/self/cgroup").splitlines():
+    for line in membership.splitlines():
         controllers, _, path = line.partition(":")[2].partition(":")
         if not controllers or "memory" in controllers.split(","):
             own["cgroup" if controllers else "cgroup2"] = PurePosixPath(path)
@@ -88,7 +94,8 @@ def _cgroups(root: Path) -> Iterator[tuple[str, Path]]:
         top, mount_point, cgroup = PurePosixPath(mount[3]), root / mount[4].lstrip("/"), own[source[0]]
         below = cgroup.relative_to(top) if cgroup.is_relative_to(top) else PurePosixPath()
         for level in (below, *below.parents):
-            yield str(top / level), mount_point / level
+            found.append((str(top / level), mount_point / level))
+    return found
 
 
 class ProcessMemory(NamedTuple):
@@ -101,14 +108,14 @@ class ProcessMemory(NamedTuple):
 
 
 def process_memory(pid: int) -> ProcessMemory:
-    status = _fields(ROOT / f"proc/{pid}/status")
-    return ProcessMemory(*(status.get(name, 0) for name in ("VmData", "VmSize", "VmRSS")))
+    sizes = dict(_PROCESS_SIZES.findall(_text(f"{ROOT}/proc/{pid}/status")))
+    return ProcessMemory(*(1024 * int(sizes.get(name, 0)) for name in ("Data", "Size", "RSS")))
 
 
 def anonymous_bytes(pid: int) -> int:
     """Return the resident memory of a process without its mapped files, which the kernel can reclaim. Returns
     0 if there is no such process, or the system is not Linux."""
-    pages = _text(ROOT / f"proc/{pid}/statm").split() if pid else []
+    pages = _text(f"{ROOT}/proc/{pid}/statm").split() if pid else []
     return (int(pages[1]) - int(pages[2])) * resource.getpagesize() if pages else 0
 
 
@@ -160,9 +167,10 @@ def oom_kills() -> int:
     return int(found[1]) if found else 0
 
 
-def _text(path: Path) -> str:
+def _text(path: Path | str) -> str:
     try:
-        return path.read_text(encoding="utf-8", errors="replace")
+        with open(path, "rb", buffering=0) as file:  # a text file takes twice as long to open
+            return file.read().decode(errors="replace")
     except OSError:
         return ""
 
@@ -174,9 +182,4 @@ def _number(path: Path) -> int | None:
 
 def _fields(path: Path) -> dict[str, int]:
     """Parse lines such as `name 12` and `Name: 12 kB`. Sizes are returned in bytes."""
-    rows = (line.split() for line in _text(path).splitlines())
-    return {
-        words[0].rstrip(":"): int(words[1]) * (1024 if words[-1] == "kB" else 1)
-        for words in rows
-        if len(words) >= 2 and words[1].isdecimal()
-    }
+    return {name: int(size) * (1024 if unit else 1) for name, size, unit in _FIELD.findall(_text(path))}

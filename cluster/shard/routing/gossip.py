@@ -17,7 +17,7 @@ from azimuth.cluster.types import NodeId, ShardId, Term
 class Gossip:
     """A gossip message with a node's view of the cluster.
 
-    A node sends it whenever its view changes, and exchanges it with one random peer twice a second.
+    A node sends it whenever its view changes, and exchanges it with a random peer up to twice a second.
 
     * `leaderships`: known `(shard, term, leader)`, at most one per shard, sorted by shard. It always covers
       the sender's and the receiver's shard, but may leave out others (node/gossip.py).
@@ -43,6 +43,11 @@ class Gossip:
     founder_id: int = 0  # identifies the forming of the shard in which the sender took part; 0: none
     envelopes: tuple[Envelope, ...] = ()
     crash_term: int = 0  # the sender's `KnownHealth.crash_term`
+
+    @property
+    def needs_tick(self) -> bool:
+        """Whether an idle receiver must tick first (cluster/ticks.py). Only a grace period concerns Raft."""
+        return self.grace_us > 0
 
 
 @dataclass(frozen=True, slots=True)

@@ -159,7 +159,7 @@ class AzimuthNode:
                 ticks.tick()
 
         def receive_messages(sender: NodeId, messages: Sequence[PeerMessage]) -> None:
-            ticks.before_message()
+            ticks.before_messages(messages)
             on_messages(sender, messages)
 
         self.on_tick = begin

@@ -120,6 +120,6 @@ def test_headroom_follows_the_process_its_engine_and_other_programs(monkeypatch)
 def test_process_without_a_free_descriptor_has_no_headroom(monkeypatch) -> None:
     monitor = headroom.HeadroomMonitor()
     with monkeypatch.context() as patch:
-        patch.setattr("pathlib.Path.read_text", Mock(side_effect=OSError(errno.EMFILE, "too many files")))
+        patch.setattr("builtins.open", Mock(side_effect=OSError(errno.EMFILE, "too many files")))
         assert monitor.measure() == (0, 0)
     assert monitor.measure() != (0, 0)
