@@ -4,8 +4,8 @@
     python benchmarks/gaps.py cli [KEYS]            commands of `azimuth`, with 1,000 keys and with KEYS
 
 A Redis command is timed on one connection, with 10 and with 1,000 elements, beside a Valkey that syncs every
-write. A command of `azimuth` is compared with Valkey's nearest job, or else with `azimuth --version`. That
-start-up time is added to Valkey's job too. Both modes end with the worst ratios.
+write. A command of `azimuth` is compared with Valkey's nearest job, or else with `azimuth status --help`.
+That start-up time is added to Valkey's job too. Both modes end with the worst ratios.
 """
 
 import os
@@ -76,11 +76,12 @@ FAMILIES = {
 COMMANDS = {
     "snapshot import {home}/stock/dump.rdb --shards 1 --port {port}": "load",
     **dict.fromkeys([
-        "status", "events", "logs", "certs", "cost --seconds 1", "top --once", "parameters list",
+        "status", "events", "logs 0001-001", "cost --seconds 1", "top --once", "parameters list",
         "parameters set maxmemory-policy noeviction", "commands list", "network list",
         "network allow 127.0.0.0/8", "network reset", "user create one --access 'on ~* +@all' --no-password",
         "user update one --access 'on ~* +@read'", "user list", "acl create some --users one", "acl list",
-        "acl delete some", "user delete one", "iam key list", "replication status", "snapshot schedule",
+        "acl delete some", "acl apply open-access", "user delete one", "iam key list", "replication status",
+        "snapshot schedule",
         "failover 0001", "az pause az-c", "az resume az-c", "az isolate az-c", "az heal az-c", "az kill az-c",
     ], ""),
     "az start az-c": "load", "az drain az-c": "", "az undrain az-c": "load", "node kill 0001-003": "",
@@ -90,8 +91,9 @@ COMMANDS = {
     "snapshot export one --to {home}/export": "", "replica add 0001": "full sync", "replica remove 0001": "",
     "node replace 0001-002": "full sync", "upgrade --all": "load", "shard add": "",
     "slots move 0-9 --to 0002": "SCAN of all names", "slots rebalance": "full sync", "slots cancel": "",
-    "shard remove 0002": "full sync", "down": "", "up": "load", "down --wipe": "",
-    "snapshot restore one --shards 1 --port {port}": "load",
+    "slots rebalance --without 0002": "full sync", "shard remove 0002": "",
+    "down": "", "up": "load", "down --wipe": "",
+    "snapshot restore one --dir {home}/restored --shards 1 --port {port}": "load",
 }  # fmt: skip
 
 
@@ -166,7 +168,7 @@ def time_cli(large_keys: int) -> Iterator[tuple[float, str]]:
         with TemporaryClusters() as temporary:
             home, port = temporary.directory, free_base_port(2, DEFAULT_REPLICAS + 1, DEFAULT_AZS)
             stock_s = measure_stock(home / "stock", keys)
-            start_s = median(run_azimuth(["--version"], home) or 0 for _ in range(REPEATS_MIN))
+            start_s = median(run_azimuth(["status", "--help"], home) or 0 for _ in range(REPEATS_MIN))
             for text, job in COMMANDS.items():
                 if seconds := run_azimuth(shlex.split(text.format(home=home, port=port)), home):
                     baseline_s = start_s + stock_s.get(job, 0)
