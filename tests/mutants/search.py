@@ -88,7 +88,7 @@ MUTANTS = (
     Mutant(
         why="the state of an index is reused although the index is being filled again",
         file=CHECK,
-        old="parts[#parts + 1] = name .. counters",
+        old="parts[#parts + 1] = stats:sub(at, line_end)",
         new="parts[#parts + 1] = nil",
         test=DEFINING + "test_check_notices_a_new_scan_although_the_stamp_is_unchanged",
     ),
