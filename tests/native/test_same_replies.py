@@ -128,6 +128,8 @@ def test_both_paths_give_the_same_replies(seed: int, monkeypatch: pytest.MonkeyP
 def test_both_paths_give_the_same_errors_when_the_engine_dies(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    # Neither are those that wait for their window, and the paths need not hold back the same ones.
+    monkeypatch.setattr("azimuth.cluster.front.clients.memory_budget.EXTRA_READS_MAX", 120)
     rng = random.Random(seed)
     worlds = both_worlds(seed, monkeypatch)
     pairs = [Pair(worlds, number) for number in range(4)]
