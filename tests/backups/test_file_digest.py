@@ -13,6 +13,7 @@ from azimuth.cluster.backups.commands.scratch_engine import loaded
 from azimuth.cluster.engine.forks import CheckIncomplete
 from azimuth.cluster.errors import AzimuthError, SnapshotInvalid
 from azimuth.cluster.rdb import file_parts
+from azimuth.cluster.runtime.memory.limits import MemoryPool
 from azimuth.cluster.runtime.storage import snapshot_digest
 from azimuth.cluster.runtime.valkey.rdb_transfer import open_data_file
 from azimuth.cluster.system.valkey.binary import check_engine
@@ -100,6 +101,6 @@ def test_child_process_returns_the_digest_or_the_reason_of_its_failure(tmp_path)
 
 def test_child_process_is_stopped_before_memory_runs_out(tmp_path, monkeypatch):
     monkeypatch.setattr(snapshot_digest, "MEMORY_POLL_S", 0)
-    monkeypatch.setattr(snapshot_digest, "has_memory_for", lambda pools, size: False)
+    monkeypatch.setattr(snapshot_digest, "memory_pools", lambda: [MemoryPool("", 1 << 30, 40 << 20)])
     with pytest.raises(CheckIncomplete, match="no memory"):
         digest_by_child(saved(tmp_path, VALKEY, DATA))

@@ -23,6 +23,7 @@ from azimuth.cluster.system.valkey.modules import ModuleFile
 
 ENGINE_NICE: Final = 10  # a tenth of the CPU share of a serving engine when they compete
 MEMORY_POLL_S: Final = 0.05
+GROWTH_BYTES: Final = 32 << 20  # that the engines may allocate between two polls
 
 
 async def compute_digest(
@@ -41,7 +42,7 @@ async def compute_digest(
     work = asyncio.ensure_future(_exchange(child, file, on_read))
     try:
         while not (await asyncio.wait([work], timeout=MEMORY_POLL_S))[0]:
-            if not has_memory_for(memory_pools(), 0):
+            if not has_memory_for(memory_pools(), GROWTH_BYTES):
                 raise CheckIncomplete("no memory to load a part of the file")
         digest, errors = work.result()
     except TimeoutError:
