@@ -82,7 +82,7 @@ def carry_out(
     if behind:
         warning = "Until then, a node that is cut off may still accept the previous users and permissions"
         if changed.are_behind_stale:
-            warning = "Until then, they accept no login, unless they were cut off before logins were required"
+            warning = "Until then, they serve no data"
         click.echo(f"azimuth: {behind} will get the change after reconnecting. {warning}", err=True)
     if changed.refused:
         raise ConfigError(f"the change is stored, but {'; '.join(changed.refused)}")

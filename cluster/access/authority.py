@@ -24,6 +24,7 @@ from azimuth.cluster.errors import InDoubt, NoPermission
 from azimuth.cluster.front.clients.client_state import Client
 from azimuth.cluster.front.protocol.resp import OK
 from azimuth.cluster.node.context import NodeContext
+from azimuth.cluster.node.setting_names import LOGINS_ANNOUNCED
 from azimuth.cluster.node.settings import ClusterSettings
 from azimuth.cluster.types import NodeId, ShardId, Subscribers
 
@@ -73,6 +74,16 @@ class ChangeAuthority:
     @property
     def users_version(self) -> int:
         return self._context.users.access.version
+
+    @property
+    def is_always_open(self) -> bool:
+        """Whether no login is required, and none has been announced (staleness.py)."""
+        users = self._context.users
+        return users.is_open and self._settings.values.get(LOGINS_ANNOUNCED) != str(users.access.version)
+
+    def announce_logins(self) -> None:
+        """Send all nodes the notice that the next version of the users may require logins."""
+        self._settings.set({LOGINS_ANNOUNCED: str(self.users_version)})
 
     def rules_of(self, user: str) -> str:
         """Return the access string that is in effect for `user`, or "" if no login is required."""
@@ -167,7 +178,9 @@ class ChangeAuthority:
     def _answer(self, sender: NodeId, number: int) -> None:
         context = self._context
         version, index = context.users.access.version, context.raft.commit_index
-        answer = Confirmation(True, number, version, index, self._users_age_us())
+        is_announced = self._settings.committed.values.get(LOGINS_ANNOUNCED) == str(version)
+        is_always_open = int(context.users.is_open and not is_announced)
+        answer = Confirmation(True, number, version, index, self._users_age_us(), is_always_open)
         if sender == context.node_id:
             self._on_answer(context.shard.id, answer)
         else:

@@ -14,6 +14,7 @@ class Confirmation(NamedTuple):
     access_version: int = 0  # of the primary's users
     commit_index: int = 0
     users_age_us: int = 0  # since those users were last confirmed (staleness.py)
+    is_always_open: int = 0  # 1 if the shard would admit every client for as long as it is cut off
 
     def encode(self) -> bytes:
         packed: bytes = msgpack.packb(self)
@@ -23,6 +24,6 @@ class Confirmation(NamedTuple):
 def decode_confirmation(data: bytes) -> Confirmation:
     """Decode the result of `Confirmation.encode`. Raises ValueError if `data` is malformed."""
     match msgpack.unpackb(data):
-        case [bool(is_answer), int(number), *rest] if all(type(one) is int for one in rest[:3]):
-            return Confirmation(is_answer, number, *rest[:3])
+        case [bool(is_answer), int(number), *rest] if all(type(one) is int for one in rest[:4]):
+            return Confirmation(is_answer, number, *rest[:4])
     raise ValueError("not a confirmation")

@@ -20,7 +20,7 @@ FIND_S = 10.0  # enough for an election and a promotion
 SPREAD_S = 10.0  # gossip reaches every node that answers within a second or two
 DISCONNECT_S = 1.0  # a stale node needs this long to disconnect its subscribers
 STALE_POLL_S = 0.5
-_REVOKING = ("user update", "user delete", "acl update", "acl apply")
+_REVOKING = ("user update", "user delete", "acl update", "acl apply", "access replace")
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,7 +70,8 @@ def change_access(
             if not (_lacking(statuses, access) or _may_have_leases(statuses.values())):
                 break
         behind = _behind(nodes, statuses, access)
-        must_wait = awaits_staleness and bool(behind) and action in _REVOKING
+        is_first_user = action == "user create" and len(access.users) == 1
+        must_wait = awaits_staleness and bool(behind) and (action in _REVOKING or is_first_user)
         wait_s = _seconds_until_stale(platform, statuses, access) if must_wait else 0
         if wait_s and on_wait is not None:
             on_wait(f"waiting {wait_s:.0f} s, until {', '.join(behind)} can no longer use the previous users")

@@ -11,6 +11,9 @@ delayed message, nor a paused process, nor a lagging log extends the limit.
 3. The leaders of most shards together also confirm the users, so that the loss of the first shard stops no
    other. A revocation is therefore in force everywhere only when most shards have had it for the whole limit
    (operations.py).
+4. Users that require no login need no confirmation, so the shards of an open cluster are independent. Before
+   the first shard requires logins, every other shard must have committed an *announcement* of that. From then
+   on the open users expire too, and only the first shard confirms them.
 
 front/session/stale_commands.py decides which commands a stale node refuses.
 """
@@ -56,6 +59,7 @@ class Staleness(Part):
         self._users_us = now_us if self._is_in_first_shard else now_us - self.limit_us
         self._open_us = now_us - self.limit_us  # when the cluster was last known to need no login
         self._shards_us: dict[ShardId, int] = {}  # when each shard's leader last had no newer users
+        self._last_answers: dict[ShardId, Confirmation] = {}
         self._unapplied: list[tuple[ShardId, Confirmation]] = []
         self._reported = False, False  # the staleness of the data and of the users
         self._is_logged = False
@@ -90,7 +94,7 @@ class Staleness(Part):
 
     @property
     def _users_expiry_us(self) -> int:
-        if self._context.users.is_open or (self._context.is_primary and self._is_in_first_shard):
+        if self._authority.is_always_open or (self._context.is_primary and self._is_in_first_shard):
             return NEVER_US
         return max(self._users_us, self._open_us) + self.limit_us
 
@@ -102,11 +106,34 @@ class Staleness(Part):
         """Return for how long the users of this leader have not been confirmed."""
         return 0 if self._is_in_first_shard else self._context.host.now_us() - self._users_us
 
+    def prepare_for_logins(self, since_us: int) -> list[ShardId]:
+        """Take the next step in announcing logins, as the first shard's leader, and return the shards that
+        may still stay open without a limit. The caller repeats this with the time of its first call.
+
+        The announcement is sent only once all shards have answered since that time, so an attempt that is
+        bound to fail leaves them independent. A shard that has neither slots nor a leader is still being added.
+        """
+        context, authority = self._context, self._authority
+        others = [it.id for it in context.topology.shards[1:]]
+        others = [it for it in others if context.shard_map.slots_of(it) or context.primary_of(it)]
+        answers = {
+            shard: answer
+            for shard, answer in self._last_answers.items()
+            if answer.number >= since_us and answer.access_version >= authority.users_version
+        }
+        silent = [shard for shard in others if shard not in answers]
+        if others and not silent and authority.is_always_open:
+            authority.announce_logins()
+        waiting = silent or [shard for shard in others if answers[shard].is_always_open]
+        for shard in waiting:
+            authority.request(shard)
+        return waiting
+
     # -- requests and answers --------------------------------------------------------------------------------
 
     def on_tick(self, now_us: int) -> None:
         context = self._context
-        if context.users.is_known and context.users.is_open:
+        if context.users.has_caught_up and self._authority.is_always_open:
             self._open_us = now_us
         self._count_applied_answers()
         is_urgent = now_us + self.limit_us // 2 >= min(self._data_us + self.limit_us, self._users_expiry_us)
@@ -119,13 +146,14 @@ class Staleness(Part):
         """Return the own shard and, for a leader, the first one. If the first shard has left a request
         unanswered, return all shards."""
         context = self._context
-        if self._is_in_first_shard or context.users.is_open or not context.raft.is_leader:
+        if self._is_in_first_shard or self._authority.is_always_open or not context.raft.is_leader:
             return [context.shard.id]
         shards = [shard.id for shard in context.topology.shards]
         is_overdue = now_us - self._users_us > 3 * self.limit_us // (2 * REQUESTS_PER_LIMIT)
         return shards if is_overdue else [context.shard.id, shards[0]]
 
     def _on_answer(self, shard: ShardId, answer: Confirmation) -> None:
+        self._last_answers[shard] = answer
         self._unapplied.append((shard, answer))
         self._count_applied_answers()
 
@@ -146,7 +174,7 @@ class Staleness(Part):
     def _confirm_users(self, shard: ShardId, answer: Confirmation) -> None:
         self._shards_us[shard] = max(answer.number, self._shards_us.get(shard, answer.number))
         times_us = sorted(self._shards_us.get(one.id, -NEVER_US) for one in self._context.topology.shards)
-        majority_us = times_us[(len(times_us) - 1) // 2]
+        majority_us = -NEVER_US if self._context.users.is_open else times_us[(len(times_us) - 1) // 2]
         self._users_us = max(self._users_us, answer.number - answer.users_age_us, majority_us)
 
     def _report_change(self) -> None:

@@ -42,6 +42,7 @@ from azimuth.cluster.version import OLDEST_RELEASE, VERSION
 CONFIRMED_S: Final = 0.5
 CHANGE_TIMEOUT_S: Final = 5.0
 CHANGE_POLL_S: Final = 0.005
+ANNOUNCEMENT_POLL_S: Final = 0.05  # each poll sends requests to other shards
 
 
 class NodeAdmin:
@@ -307,6 +308,8 @@ class NodeAdmin:
                     raise ConfigError("the engine does not answer: nothing was changed, try again")
                 if reasons[0]:
                     raise ConfigError(f"access string: {reasons[0]}")
+        if before.is_open and not wanted.is_open:
+            await self._prepare_for_logins()
         if node.users.access is not before or node.user_log.why_no_change():
             raise ConfigError("the users or the primary changed meanwhile: nothing was changed, try again")
         node.user_log.propose(wanted)
@@ -317,6 +320,18 @@ class NodeAdmin:
                 "another command changed users at the same time: check the result, then try again"
             )
         return wanted
+
+    async def _prepare_for_logins(self) -> None:
+        """Wait until no shard can stay open without a limit. Raises ConfigError at the timeout."""
+        node, since_us = self._node, self._node.host.now_us()
+        while shards := node.staleness.prepare_for_logins(since_us):
+            if node.host.now_us() >= since_us + CHANGE_TIMEOUT_S * 1e6:
+                raise ConfigError(
+                    f"no primary of shard {', '.join(shards)} confirms the change, and a shard that is cut off "
+                    "would go on admitting every client: logins are not required yet, see `azimuth status` "
+                    "and try again"
+                )
+            await self._sleep(ANNOUNCEMENT_POLL_S)
 
 
 def settings_reply(

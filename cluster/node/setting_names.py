@@ -17,5 +17,6 @@ STORE_PREFIX: Final = "stores."  # followed by a location; the value is the iden
 STREAM_PREFIX: Final = "streams."  # see changes/begun_streams.py; operators do not see these settings
 UNFINISHED_PREFIX: Final = "unfinished."  # see operations/unfinished.py
 SUPERSEDED: Final = PARAMETER_PREFIX + "min-replicas-to-write"  # see write_stop.py
+LOGINS_ANNOUNCED: Final = UNFINISHED_PREFIX + "logins"  # see access/staleness.py; a version of the users
 MAINTENANCE: Final = UNFINISHED_PREFIX + "maintenance"  # see maintenance_claims.py
 WRITE_STOP: Final = UNFINISHED_PREFIX + "deletion"  # see write_stop.py; the value is a time in Unix ms

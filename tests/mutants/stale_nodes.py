@@ -56,6 +56,20 @@ MUTANTS = (
         test=TESTS + "test_other_shards_outlast_the_first_if_they_are_a_majority_or_have_no_users",
     ),
     Mutant(
+        why="logins become required while a shard that is cut off stays open",
+        file="cluster/node/admin.py",
+        old="if before.is_open and not wanted.is_open:",
+        new="if False:",
+        test=TESTS + "test_logins_are_not_required_while_a_shard_is_cut_off",
+    ),
+    Mutant(
+        why="shards that have missed the first user confirm each other's open access",
+        file=STALENESS,
+        old="-NEVER_US if self._context.users.is_open else times_us",
+        new="times_us",
+        test=TESTS + "test_shards_that_are_cut_off_just_before_the_first_user_commits_stop_serving",
+    ),
+    Mutant(
         why="a stale node keeps its subscribers and caching clients",
         file=CLIENTS,
         old="        self._disconnect_stale_listeners()\n",

@@ -1,10 +1,15 @@
 """A node that is cut off serves its data and its users only for a limited time."""
 
+import asyncio
+import json
+
 import pytest
 
-from azimuth.cluster.access.acl import Access, User
+from azimuth.cluster.access.acl import ALL_USERS, OPEN_ACCESS, Access, User
 from azimuth.cluster.front.commands.parameters import READS_WHEN_DOWN
+from azimuth.cluster.node.admin import NodeAdmin
 from azimuth.cluster.raft.messages import AppendEntries
+from azimuth.cluster.runtime.pb import admin_pb2
 from azimuth.cluster.shard.routing.slots import key_slot
 from tests.node.plain_world import PlainWorld
 from tests.node.sharded_world import SECOND, key_of, stop
@@ -234,6 +239,85 @@ def test_other_shards_outlast_the_first_if_they_are_a_majority_or_have_no_users(
     world.run(2 * LIMIT_US)
     connected(world, world.primary("0002"), *logins, f"SET {key} v")
     connected(world, replica_of(world, "0002"), *logins, "READONLY", f"GET {key}")
+
+
+class NativeWorld(World):
+    native = True
+
+
+def change_users(world: World, action: str, **fields: object) -> str:
+    """Send a command's change of users to the first shard's primary, and return why it was refused, or ""."""
+
+    async def sleep(seconds: float) -> None:
+        world.run(int(seconds * SECOND))
+
+    request = admin_pb2.AccessRequest(action=action, fields=json.dumps(fields).encode())
+    return asyncio.run(NodeAdmin(world.primary().node, None, sleep).Access(request)).reason
+
+
+def create_user(world: World) -> str:
+    return change_users(world, "user create", name="app", rules="~* &* +@all", passwords=["0" * 64])
+
+
+@pytest.mark.parametrize("had_users", [False, True])
+def test_logins_are_not_required_while_a_shard_is_cut_off(had_users):
+    world = started(shards=3)
+
+    def require_logins() -> str:
+        return change_users(world, "acl apply", name=ALL_USERS) if had_users else create_user(world)
+
+    if had_users:
+        assert not create_user(world) and not change_users(world, "acl apply", name=OPEN_ACCESS)
+    world.run(SECOND)
+    cut_off_shard(world, "0003")
+    assert "no primary of shard 0003 confirms" in require_logins()
+    assert all(member.node.users.is_open for member in world.members.values())
+    cut_off_shard(world, "0002")
+    world.run(LIMIT_US + SECOND)
+    for shard in ("0002", "0003"):  # the refused change has not cost them their independence
+        connected(world, world.primary(shard), f"SET {key_of(world, shard)} v")
+    world.heal()
+    assert not require_logins()
+    world.run(SECOND)
+    assert outcome(world.client(world.primary("0003")), "DBSIZE") == "NOAUTH"
+
+
+@pytest.mark.parametrize("kind", [World, NativeWorld])
+@pytest.mark.parametrize("fault", ["none", "failover", "restart"])
+def test_shards_that_are_cut_off_just_before_the_first_user_commits_stop_serving(kind, fault):
+    """The two shards are a majority, and still reach each other."""
+    world = started(kind, shards=3)
+    key, user_log = key_of(world, "0002"), world.primary().node.user_log
+    earlier, propose = connected(world, world.primary("0002"), f"SET {key} v"), user_log.propose
+    user_log.propose = lambda access: (cut_off_shard(world, "0001"), propose(access))
+    assert not create_user(world)
+    if fault == "failover":
+        world.crash(world.primary("0002").id)
+    world.run(LIMIT_US)
+    if fault == "restart":
+        stop(world, "0002")
+        for node in world.topology.shard("0002").nodes:
+            world.start(node.id)
+    client = earlier if fault == "none" else world.client(world.primary("0002"))
+    assert world.primary("0002").node.users.is_open and outcome(client, f"GET {key}") == "CLUSTERDOWN"
+
+
+def test_shard_that_is_cut_off_before_it_commits_the_announcement_prevents_logins():
+    world = started(shards=2)
+    authority = world.primary().node._authority
+    announce = authority.announce_logins
+    authority.announce_logins = lambda: (cut_off_shard(world, "0002"), announce())
+    assert "no primary of shard 0002 confirms" in create_user(world)
+    assert world.primary().node.users.is_open
+
+
+def test_cluster_that_is_opened_again_outlasts_its_first_shard():
+    world = started(shards=2)
+    assert not create_user(world) and not change_users(world, "acl apply", name=OPEN_ACCESS)
+    world.run(SECOND)
+    stop(world, "0001")
+    world.run(LIMIT_US + SECOND)
+    connected(world, world.primary("0002"), f"SET {key_of(world, '0002')} v")
 
 
 def test_failovers_and_slow_disks_make_no_node_stale():
