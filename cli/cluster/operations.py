@@ -117,14 +117,15 @@ def drain(zone: str, directory: Path, as_json: bool) -> None:
 
 @az.command()
 @zone_argument
+@click.option("--force", is_flag=True, help="Also end the claims of commands in other directories.")
 @dir_option
 @json_option
-def undrain(zone: str, directory: Path, as_json: bool) -> None:
+def undrain(zone: str, force: bool, directory: Path, as_json: bool) -> None:
     """Start a drained zone again, and give it its share of the primaries.
 
     It returns when the zone's nodes have caught up, and the zones that serve have equally many primaries.
-    Start supervised nodes on their hosts first. It also ends the claim that a killed `upgrade` has on a node
-    of the zone, so do not run it beside a drain or an upgrade.
+    Start supervised nodes on their hosts first. It fails while a drain, an upgrade or a rollout from another
+    directory has a claim in the zone. Use --force only if you know that this command was killed.
 
     \b
     Example:
@@ -133,7 +134,7 @@ def undrain(zone: str, directory: Path, as_json: bool) -> None:
     from azimuth.cluster.operations import drain as zones
 
     with progress(f"starting {zone}") as on_progress:
-        done = zones.undrain(Launcher(directory), zone, on_progress)
+        done = zones.undrain(Launcher(directory), zone, on_progress, force=force)
     if as_json:
         print_json({"az": zone, "started": done.nodes, "moved": [described(each) for each in done.moved]})
         return

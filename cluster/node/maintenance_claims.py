@@ -6,11 +6,13 @@ and releases them. Nodes and commands count a claimed node as down, even while i
 
 import json
 from collections.abc import Iterable
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from azimuth.cluster.az.topology import NodeSpec
 from azimuth.cluster.node.setting_names import MAINTENANCE
 from azimuth.cluster.shard.settings import Values
+
+POD_PREFIX: Final = "pod "  # begins the owner of a rollout on Kubernetes
 
 
 class Claim(NamedTuple):
@@ -18,7 +20,7 @@ class Claim(NamedTuple):
 
     az: str
     node: str  # "" for the whole zone
-    owner: str  # the host and the directory of the command
+    owner: str  # the host and the directory of the command, or its pod; "" once a drain has ended
 
     def covers(self, node: NodeSpec) -> bool:
         return node.id == self.node if self.node else node.az == self.az

@@ -5,17 +5,17 @@ then moves primaries to other zones, and stops the nodes shard by shard once the
 (cluster/node/shutdown.py). The cluster serves after each step, so an interrupted drain can be repeated, or
 reverted with `undrain`.
 
-An undrain starts the nodes, waits for them to catch up, releases all claims in the zone, and moves primaries
-one at a time until the zones are balanced.
+An undrain starts the nodes, waits for them to catch up, releases the claims of commands that have ended,
+and moves primaries one at a time until the zones are balanced.
 """
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 
 from azimuth.cluster.az.balance import better_place
 from azimuth.cluster.engine.protocol import REJECTED
-from azimuth.cluster.errors import ConfigError, LaunchError
+from azimuth.cluster.errors import AzimuthError, ConfigError, LaunchError
 from azimuth.cluster.node.maintenance_claims import Claim
 from azimuth.cluster.operations.admin import Admin, ask
 from azimuth.cluster.operations.cluster_status import (
@@ -26,7 +26,7 @@ from azimuth.cluster.operations.cluster_status import (
     primaries_by_shard,
 )
 from azimuth.cluster.operations.failover import FailedOver, check_has_successor, fail_over
-from azimuth.cluster.operations.maintenance import release_claims, take_claim
+from azimuth.cluster.operations.maintenance import disown_claim, release_claims, release_zone, take_claim
 from azimuth.cluster.operations.node_status import NodeStatus, ServingState
 from azimuth.cluster.operations.platform import Platform, await_serving
 from azimuth.cluster.operations.progress import Part, Progress, within
@@ -67,22 +67,41 @@ def drain(platform: Platform, az: str, on_progress: Progress) -> Change:
         claim = Claim(az, "", platform.owner)
         gone = take_claim(platform, admin, claim)
         record_unfinished(platform, DRAIN + az, "")
-        leave(platform, admin, zone, gone, change.moved, on_progress)
-        for number, shard in enumerate(platform.topology.shards):
-            here = [node.id for node in shard.nodes if node.id in zone]
-            if not here:
-                continue
-            step_progress = within(on_progress, f"shard {shard.id}", number, len(platform.topology.shards))
-            stands_without(platform, admin, shard.id, gone, step_progress)
-            leave(platform, admin, here, gone, change.moved, step_progress)  # it may have been elected again
-            step_progress(f"stopping {', '.join(here)}")
-            change.nodes += platform.stop(here)
-            stands_without(platform, admin, shard.id, gone, step_progress)  # a member may have failed
-        check_no_node_was_added(platform, zone, az)
+        try:
+            _vacate(platform, admin, zone, gone, change, on_progress)
+            check_no_node_was_added(platform, zone, az)
+        except AzimuthError:
+            with suppress(AzimuthError):
+                disown_claim(platform, admin, claim)
+            raise
         if not change.left:
-            release_claims(platform, admin, lambda other: other == claim)
+            release_claims(platform, admin, lambda other: other in (claim, claim._replace(owner="")))
+        else:
+            disown_claim(platform, admin, claim)
         record_unfinished(platform, DRAIN + az, None)
     return change
+
+
+def _vacate(
+    platform: Platform,
+    admin: Admin,
+    zone: list[NodeId],
+    gone: list[NodeId],
+    change: Change,
+    on_progress: Progress,
+) -> None:
+    """Move the primaries out of `zone` and stop its nodes, shard by shard. `gone` are all claimed nodes."""
+    leave(platform, admin, zone, gone, change.moved, on_progress)
+    for number, shard in enumerate(platform.topology.shards):
+        here = [node.id for node in shard.nodes if node.id in zone]
+        if not here:
+            continue
+        step_progress = within(on_progress, f"shard {shard.id}", number, len(platform.topology.shards))
+        stands_without(platform, admin, shard.id, gone, step_progress)
+        leave(platform, admin, here, gone, change.moved, step_progress)  # it may have been elected again
+        step_progress(f"stopping {', '.join(here)}")
+        change.nodes += platform.stop(here)
+        stands_without(platform, admin, shard.id, gone, step_progress)  # a member may have failed
 
 
 @contextmanager
@@ -167,9 +186,17 @@ def _only_stores(answer: NodeStatus, committed: int) -> bool:
     return bool(answer.engine_trouble) and answer.commit_offset >= committed
 
 
-def undrain(platform: Platform, az: str, on_progress: Progress, reconnect_s: float = RECONNECT_S) -> Change:
+def undrain(
+    platform: Platform,
+    az: str,
+    on_progress: Progress,
+    reconnect_s: float = RECONNECT_S,
+    *,
+    force: bool = False,
+) -> Change:
     """Start the nodes of `az`, wait until they have caught up, and rebalance the primaries. Nodes in other
-    zones may be down. Raises ConfigError, or LaunchError if a node of `az` does not serve at the end."""
+    zones may be down. Raises ConfigError, or LaunchError if a node of `az` does not serve at the end, or if a
+    command that may still run has a claim there. `force` ends such claims."""
     _check_has_log(platform)
     with _locked_zone(platform, az, on_progress) as zone:
         change = Change()
@@ -179,7 +206,7 @@ def undrain(platform: Platform, az: str, on_progress: Progress, reconnect_s: flo
         await_serving(platform, local, within(on_progress, "starting", 0, 4))
         with platform.admin() as admin:
             await_caught_up(platform, admin, zone, within(on_progress, "catching up", 1, 4), local)
-            release_claims(platform, admin, lambda claim: claim.az == az)
+            release_zone(platform, admin, az, force=force)
             record_unfinished(platform, DRAIN + az, None)
             await_clients(admin, dict.fromkeys(zone, reconnect_s), on_progress)
             if platform.config.primaries_return_after_s:  # otherwise rebalancing is disabled

@@ -4,10 +4,11 @@
    its shards has a majority and an engine without all claimed nodes.
 2. The command then checks that the unclaimed nodes really serve (`stands_without`), and stops its own.
 3. It releases the claim once its nodes have stopped or restarted, because step 2 of other commands then sees
-   their state. A drain of supervised nodes keeps its claim, because the operator stops those at any time.
+   their state. A drain that fails, or whose nodes are supervised, leaves its claim without an owner, because
+   the operator may stop those nodes at any time. `azimuth az undrain` ends such a claim from any directory.
 
-A claim never expires, since its command may only be paused. It ends with the next such command in the same
-directory, whose lock shows that the earlier one has ended, or with `azimuth az undrain`.
+A claim never expires, since its command may only be paused. The claim of a killed command ends with a later
+command in the same directory, whose lock shows that the earlier one has ended, or with `az undrain --force`.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -34,14 +35,20 @@ class ClaimConflict(LaunchError):
 
     def __init__(self, shard: str, wanted: Claim, other: Claim) -> None:
         needs = f"shard {shard} cannot also do without {wanted.node or wanted.az}"
-        undrain = f"`azimuth az undrain {other.az}`"
         super().__init__(
-            f"a command in {other.owner} is restarting {other.node}, and {needs}: wait for it. If it was "
-            f"killed, repeat it there, or run {undrain}"
+            f"{needs}, because {_describe_holder(other)}"
             if other.node
-            else f"{other.az} is drained, and {needs}: run {undrain} first"
+            else f"{other.az} is drained, and {needs}: run `azimuth az undrain {other.az}` first"
         )
         self.other = other
+
+
+def _describe_holder(claim: Claim) -> str:
+    activity = f"restarting {claim.node}" if claim.node else f"draining {claim.az}"
+    return (
+        f"a command in {claim.owner} is {activity}: wait for it. If it was killed, repeat it there, or run "
+        f"`azimuth az undrain {claim.az} --force`"
+    )
 
 
 def check_no_conflict(topology: Topology, wanted: Claim, others: Sequence[Claim]) -> None:
@@ -72,6 +79,25 @@ def take_claim(platform: Platform, admin: Admin, wanted: Claim) -> list[NodeId]:
 def release_claims(platform: Platform, admin: Admin, is_released: Callable[[Claim], bool]) -> None:
     """Remove the claims for which `is_released` is true. Raises AzimuthError if that cannot be committed."""
     _change_claims(platform, admin, lambda claims: [it for it in claims if not is_released(it)])
+
+
+def disown_claim(platform: Platform, admin: Admin, claim: Claim) -> None:
+    """Record that the command with `claim` has ended. Raises AzimuthError if that cannot be committed."""
+    _change_claims(
+        platform, admin, lambda claims: [it._replace(owner="") if it == claim else it for it in claims]
+    )
+
+
+def release_zone(platform: Platform, admin: Admin, az: str, *, force: bool) -> None:
+    """Remove the claims in `az` whose commands have ended, or with `force` all of them. The caller holds the
+    directory's lock. Raises LaunchError if a claim remains, and AzimuthError if nothing can be committed."""
+
+    def stays(claim: Claim) -> bool:
+        return claim.az != az or not (force or claim.owner in ("", platform.owner))
+
+    for claim in _change_claims(platform, admin, lambda claims: [*filter(stays, claims)]):
+        if claim.az == az:
+            raise LaunchError(_describe_holder(claim))
 
 
 def release_restart_claim(platform: Platform, admin: Admin) -> None:

@@ -1,8 +1,8 @@
 """The order and the safety steps of a rolling restart, for `azimuth upgrade` and the rollout on Kubernetes.
 
 The caller observes its nodes, lets `choose_next` choose one, calls `prepare_restart` if that node runs, and
-restarts it in its own way. To exclude other restarts, `upgrade` holds a claim (maintenance.py), and the
-rollout relies on the PodDisruptionBudget. Nodes are restarted in groups, by these rules:
+restarts it in its own way. To exclude drains and other restarts, it holds a claim meanwhile (maintenance.py).
+Nodes are restarted in groups, by these rules:
 
 1. An outdated node that does not run is restarted at once, because it serves nobody.
 2. A running node is restarted only while all other nodes of its group are ready.
@@ -53,7 +53,7 @@ def prepare_restart(
     chosen: RestartState,
     away_s: Mapping[NodeId, float],
     on_progress: Progress,
-    claimed: Collection[NodeId] = (),
+    claimed: Collection[NodeId],
 ) -> list[FailedOver]:
     """Wait until the shard can serve without the `chosen` node, and move its primary elsewhere if necessary.
 

@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from shlex import quote
 from typing import Final
 
-from azimuth.cluster.node.maintenance_claims import read_claims
+from azimuth.cluster.node.maintenance_claims import POD_PREFIX, read_claims
 from azimuth.cluster.node.setting_names import UNFINISHED_PREFIX, WRITE_STOP
 from azimuth.cluster.types import ShardId
 
@@ -63,7 +63,8 @@ def unfinished_claims(values: Mapping[str, str], upgrading: str) -> list[Unfinis
         undrain = f"azimuth az undrain {claim.az}"
         if claim.node and claim.owner != upgrading:
             what = f"a command in {claim.owner} is restarting {claim.node}"
-            found.append(Unfinished(None, what, "azimuth upgrade", undrain))
+            finish = "azimuth kubernetes rollout" if claim.owner.startswith(POD_PREFIX) else "azimuth upgrade"
+            found.append(Unfinished(None, what, finish, undrain))
         elif not claim.node and DRAIN + claim.az not in values:
             found.append(Unfinished(None, f"{claim.az} is drained", undrain))
     return list(dict.fromkeys(found))

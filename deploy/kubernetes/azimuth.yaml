@@ -204,7 +204,7 @@ metadata:
 rules:
   - apiGroups: [""]
     resources: [pods]
-    verbs: [list, delete]
+    verbs: [get, list, delete]
   - apiGroups: [""]
     resources: [pods/eviction]
     verbs: [create]

@@ -19,6 +19,23 @@ MUTANTS = (
         not_swept="random runs have no supervised nodes",
     ),
     Mutant(
+        why="an undrain ends the claim of a command that still runs",
+        file="cluster/operations/maintenance.py",
+        old='not (force or claim.owner in ("", platform.owner))',
+        new="False",
+        test=MAINTENANCE_TESTS + "test_undrain_leaves_the_claim_of_a_command_that_still_runs",
+        not_swept="three commands must meet while the first is paused",
+    ),
+    Mutant(
+        why="a rollout releases its claim while the evicted pod still serves",
+        file="cluster/control/kubernetes/rollout.py",
+        old="it.node not in replacing and ",
+        new="",
+        test=MAINTENANCE_TESTS
+        + "test_rollout_holds_its_claim_while_the_evicted_pod_serves_and_the_next_one_ends_it",
+        not_swept="random runs have no rollout",
+    ),
+    Mutant(
         why="an upgrade succeeds without the nodes that `shard add` has reserved",
         file="cluster/operations/topology_refresh.py",
         old="for node in reserved:",

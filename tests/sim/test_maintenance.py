@@ -1,7 +1,11 @@
 """Drains and restarts from different directories never stop a shard between them."""
 
+from unittest.mock import Mock, patch
+
 import pytest
 
+from azimuth.cluster.control.kubernetes import rollout
+from azimuth.cluster.errors import LaunchError
 from azimuth.cluster.operations import drain
 from azimuth.cluster.operations.admin import ask
 from azimuth.cluster.operations.failover import fail_over
@@ -18,7 +22,7 @@ pytestmark = pytest.mark.ci
 
 OPERATIONS = {
     "az drain": lambda platform, az="az-b": drain.drain(platform, az, ignore),
-    "az undrain": lambda platform, az: drain.undrain(platform, az, ignore, reconnect_s=0),
+    "az undrain": lambda platform, az, force=False: drain.undrain(platform, az, ignore, 0, force=force),
     "upgrade": run_upgrade,
     "failover": lambda platform, to=None: fail_over(platform, platform.admin(), "0001", ignore, to),
     "shard add": lambda platform: add_shard(platform, ignore),
@@ -93,6 +97,106 @@ def test_command_that_is_paused_before_its_stop_keeps_others_from_stopping(sim, 
     assert sim.violations == [] and unfinished(sim) == []
 
 
+@pytest.mark.parametrize("first", ["az drain", "upgrade"])
+def test_undrain_leaves_the_claim_of_a_command_that_still_runs(sim, first, monkeypatch):
+    waiting = pause_before("stop", sim, monkeypatch)
+    paused = start(sim, first, directory=sim.operators.directory)
+    assert sim.go(10 * SECOND, lambda: waiting)
+    zone = sim.machines[waiting[0]].az
+    assert "a command in operator is" in run(sim, "az undrain", zone)
+    assert "cannot also do without" in run(sim, "az drain", next(az for az in sim.config.azs if az != zone))
+    waiting.clear()
+    assert not error_of(sim, paused) and not run(sim, "az undrain", zone) and unfinished(sim) == []
+
+
+def test_drain_that_has_failed_is_reverted_from_another_directory(sim, monkeypatch):
+    monkeypatch.setattr(SimPlatform, "stop", Mock(side_effect=LaunchError("it does not stop")))
+    assert "it does not stop" in run(sim, "az drain", "az-a", directory=sim.operators.directory)
+    assert "az-a is drained" in run(sim, "az drain", "az-b")
+    assert not run(sim, "az undrain", "az-a") and unfinished(sim) == []
+
+
+class Pods:
+    """The Kubernetes API for the simulated nodes. An evicted pod serves on until `replace` is called."""
+
+    def __init__(self, sim, monkeypatch):
+        self.sim, self.terminating, self.updated, self.jobs = sim, [], set(), {}
+        monkeypatch.setattr(rollout, "pod_name", lambda node: f"db-{node.id.replace('-', '')}")
+
+    def find(self, kind, selector):
+        if kind == "pods":
+            return [self._pod(rollout.pod_name(it.spec)) for it in self.sim.machines_in_order]
+        status = {"observedGeneration": 1, "updateRevision": "new"}
+        return [{"metadata": {"name": "db", "generation": 1}, "status": status}]
+
+    def _pod(self, name):
+        labels = {"controller-revision-hash": "new" if name in self.updated else "old"}
+        deletion = {"deletionTimestamp": "now"} if name in self.terminating else {}
+        status = {
+            "conditions": [{"type": "Ready", "status": "True"}],
+            "containerStatuses": [{"name": "node", "state": {"running": {}}}],
+        }
+        return {"metadata": {"name": name, "uid": name, "labels": labels, **deletion}, "status": status}
+
+    def get(self, kind, name):
+        return {"status": {"phase": self.jobs[name]}}
+
+    def evict(self, pod, uid):
+        self.terminating.append(pod)
+        return True
+
+    def replace(self):
+        while self.terminating:
+            self.updated.add(self.terminating.pop())
+
+    def roll_out(self, job, log=ignore):
+        """Start a rollout in the pod `job`."""
+
+        def run_job(platform):
+            def until(pending):
+                while missing := pending():
+                    log(missing)
+                    platform.clock.sleep(0.2)
+
+            with patch("socket.gethostname", return_value=job):
+                command = rollout.Rollout(self, platform, "", Mock(until=until))
+            command.run()
+
+        self.jobs[job] = "Running"
+        return self.sim.operators.run("kubernetes rollout", run_job, Directory(job, self.sim.topology))
+
+    def finish(self, job):
+        assert self.sim.go(60 * SECOND, lambda: self.replace() or job.is_done), job.error
+        assert len(self.updated) == 3 and unfinished(self.sim) == []
+
+
+def test_rollout_holds_its_claim_while_the_evicted_pod_serves_and_the_next_one_ends_it(sim, monkeypatch):
+    pods = Pods(sim, monkeypatch)
+    killed = pods.roll_out("first")
+    assert sim.go(10 * SECOND, lambda: pods.terminating)
+    sim.go(SECOND, lambda: False)
+    zone = next(it.az for it in sim.machines_in_order if rollout.pod_name(it.spec) not in pods.terminating)
+    assert "a command in pod first is restarting" in run(sim, "az drain", zone)
+    killed.kill()
+    pods.replace()
+    obstacles = []
+    second = pods.roll_out("second", obstacles.append)
+    assert sim.go(10 * SECOND, lambda: obstacles) and "pod first is restarting" in obstacles[0]
+    pods.jobs["first"] = "Failed"
+    pods.finish(second)
+
+
+def test_rollout_counts_a_drained_zone_as_down(sim, monkeypatch):
+    monkeypatch.setattr(SimPlatform, "supervised", lambda platform, nodes: list(nodes))
+    monkeypatch.setattr(SimPlatform, "stop", lambda platform, nodes: [])
+    assert not run(sim, "az drain", "az-c")
+    pods, obstacles = Pods(sim, monkeypatch), []
+    job = pods.roll_out("job", obstacles.append)
+    assert sim.go(10 * SECOND, lambda: obstacles) and "az-c is drained" in obstacles[0]
+    assert not pods.terminating and not run(sim, "az undrain", "az-c")
+    pods.finish(job)
+
+
 def test_two_drains_at_once_leave_a_majority(sim, monkeypatch):
     waiting = pause_before("stop", sim, monkeypatch)
     paused = start(sim, "az drain", "az-a", directory=sim.operators.directory)
@@ -106,7 +210,7 @@ def test_drained_zone_counts_as_down_while_its_supervised_nodes_run(sim, monkeyp
     with monkeypatch.context() as supervisor:
         supervisor.setattr(SimPlatform, "supervised", lambda platform, nodes: list(nodes))
         supervisor.setattr(SimPlatform, "stop", lambda platform, nodes: [])
-        assert not run(sim, "az drain", "az-a")
+        assert not run(sim, "az drain", "az-a", directory=sim.operators.directory)
         assert "az-a is drained" in run(sim, "az drain", "az-b")
     assert unfinished(sim) == ["az-a is drained"]
     assert "az-a is drained" in run(sim, "upgrade")
@@ -117,7 +221,7 @@ def test_drained_zone_counts_as_down_while_its_supervised_nodes_run(sim, monkeyp
 
 
 @pytest.mark.parametrize("is_same_directory", [True, False])
-def test_claim_of_a_killed_upgrade_ends_in_its_directory_or_with_an_undrain(
+def test_claim_of_a_killed_upgrade_ends_in_its_directory_or_with_a_forced_undrain(
     sim, is_same_directory, monkeypatch
 ):
     waiting = pause_before("stop", sim, monkeypatch)
@@ -126,7 +230,7 @@ def test_claim_of_a_killed_upgrade_ends_in_its_directory_or_with_an_undrain(
     killed.kill()
     assert unfinished(sim) == [f"a command in operator is restarting {waiting[0]}"]
     if not is_same_directory:
-        assert not run(sim, "az undrain", sim.machines[waiting[0]].az)
+        assert not run(sim, "az undrain", sim.machines[waiting[0]].az, True)
     assert not run(sim, "upgrade", directory=sim.operators.directory if is_same_directory else None)
     assert {it.engine_version for it in sim.machines_in_order} == {NEWER_VERSION} and unfinished(sim) == []
 

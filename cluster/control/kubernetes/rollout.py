@@ -7,10 +7,13 @@ with a lower ordinal, and with `OrderedReady` a new shard never forms. So the St
 * Each shard is a group, so a bad image stops one pod. A rollback deletes that pod at once.
 * A pod is ready only if both Kubernetes and the node itself report that.
 * A running pod is evicted, so the PodDisruptionBudget also counts a concurrent `kubectl drain`.
+* Its node is claimed first (operations/maintenance.py). An evicted pod serves until it has terminated, so the
+  claim lasts until a new pod exists. A rollout also releases the claim of an earlier one whose pod has ended.
 
 Nothing is remembered between steps, so an interrupted rollout can be run again.
 """
 
+import socket
 from collections.abc import Callable
 from dataclasses import dataclass
 
@@ -18,10 +21,12 @@ from azimuth.cluster.az.topology import NodeSpec
 from azimuth.cluster.control.kubernetes.api import KubernetesApi, Resource
 from azimuth.cluster.control.kubernetes.waiting import JobWaiter
 from azimuth.cluster.control.local.launcher import Launcher
-from azimuth.cluster.errors import LaunchError
+from azimuth.cluster.errors import AzimuthError
+from azimuth.cluster.node.maintenance_claims import POD_PREFIX, Claim, read_claims
 from azimuth.cluster.operations.admin import Admin, ask
 from azimuth.cluster.operations.bootstrap import Answers
 from azimuth.cluster.operations.drain import RECONNECT_S
+from azimuth.cluster.operations.maintenance import release_claims, take_claim
 from azimuth.cluster.operations.node_status import NodeStatus
 from azimuth.cluster.operations.rolling_restart import RestartState, choose_next, prepare_restart
 from azimuth.cluster.runtime.readiness import why_not_ready
@@ -94,6 +99,7 @@ class Rollout:
     ) -> None:
         self._on_answers = on_answers
         self._api, self._launcher, self._selector, self._waiter = api, launcher, selector, waiter
+        self._owner = POD_PREFIX + socket.gethostname()
         self._is_complete = False
         self.replaced: list[str] = []
 
@@ -105,12 +111,16 @@ class Rollout:
 
     def _step(self) -> str:
         """Replace one pod if that is allowed. Returns what the rollout waits for, or "" after progress."""
-        shards = self._observe()
+        shards, claims = self._observe()
+        replacing = {it.node.id for shard in shards for it in shard if not it.uid}
+        unreleased = self._release(
+            {it for it in claims if it.node not in replacing and self._may_release(it)}
+        )
         member = choose_next(shards)
         if member is None:
             problems = [f"{it.pod} ({it.problem})" for shard in shards for it in shard if it.problem]
-            self._is_complete = not problems
-            return ", ".join(problems)
+            self._is_complete = not (problems or unreleased)
+            return ", ".join(problems) or unreleased
         if not member.is_running:
             self._api.delete("pods", member.pod, member.uid)
         elif obstacle := self._evict(member):
@@ -123,16 +133,39 @@ class Rollout:
         """Evict a running pod once the other nodes of its shard have caught up. Returns "", or what prevents
         the eviction."""
         away_s = dict.fromkeys(self._launcher.node_ids(), RECONNECT_S)  # the real downtimes are not recorded
+        claim = Claim(member.node.az, member.node.id, self._owner)
         with self._launcher.admin() as admin:
             try:
-                prepare_restart(self._launcher, admin, member, away_s, lambda text: None)
-            except LaunchError as error:
+                claimed = take_claim(self._launcher, admin, claim)
+                prepare_restart(self._launcher, admin, member, away_s, lambda text: None, claimed)
+            except AzimuthError as error:
+                self._release({claim})
                 return f"the other pods ({error})"
         if not self._api.evict(member.pod, member.uid):
+            self._release({claim})
             return f"the PodDisruptionBudget to allow the eviction of {member.pod}"
         return ""
 
-    def _observe(self) -> list[list[Member]]:
+    def _may_release(self, claim: Claim) -> bool:
+        """Return whether `claim` belongs to this rollout, or to one whose pod has ended."""
+        if claim.owner == self._owner or not claim.owner.startswith(POD_PREFIX):
+            return claim.owner == self._owner
+        pod = self._api.get("pods", claim.owner.removeprefix(POD_PREFIX))
+        return pod is None or pod["status"]["phase"] in ("Succeeded", "Failed")
+
+    def _release(self, claims: set[Claim]) -> str:
+        """Release `claims`. Returns "", or what prevents that. A later step then tries again, because the
+        pods of a first shard without a leader must still be replaced."""
+        try:
+            if claims:
+                with self._launcher.admin() as admin:
+                    release_claims(self._launcher, admin, claims.__contains__)
+        except AzimuthError as error:
+            return f"the release of a maintenance claim ({error})"
+        return ""
+
+    def _observe(self) -> tuple[list[list[Member]], set[Claim]]:
+        """Return the members of each shard, and the claims that the nodes report."""
         topology = self._launcher.topology
         statefulsets = {it["metadata"]["name"]: it for it in self._api.find("statefulsets", self._selector)}
         pods = {it["metadata"]["name"]: it for it in self._api.find("pods", self._selector)}
@@ -146,4 +179,5 @@ class Rollout:
             statefulset = statefulsets.get(name.rpartition("-")[0])
             return describe_member(node, pods.get(name), statefulset, answers.get(node.id))
 
-        return [[describe(node) for node in shard.nodes] for shard in topology.shards]
+        claims = {claim for answer in answers.values() for claim in read_claims(answer.unfinished)}
+        return [[describe(node) for node in shard.nodes] for shard in topology.shards], claims

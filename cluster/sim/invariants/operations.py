@@ -32,7 +32,6 @@ from azimuth.cluster.shard.routing.slot_ownership import SlotRecord, decode_reco
 from azimuth.cluster.sim.cluster import SimCluster
 from azimuth.cluster.sim.invariants.member_requests import LeaderView, survives_a_zone
 from azimuth.cluster.sim.machine.process import Machine, SimProcess
-from azimuth.cluster.sim.operators.process import CommandProcess
 from azimuth.cluster.types import NodeId, ShardId
 
 DEAD_TIMEOUTS: Final = 2  # election timeouts without a message, after which a leader must know of a death
@@ -42,8 +41,7 @@ class OperationCheck:
     def __init__(self, sim: SimCluster) -> None:
         self.unaccepted_losses: dict[ShardId, int] = {}  # with their times
         self.requests: list[tuple[NodeId, str, object]] = []  # that may be repeated, with receiver and method
-        self.undrains: list[CommandProcess] = []  # each ends the claims of other commands
-        self._claimed_us: dict[NodeId, int] = {}  # when the drain or upgrade that has stopped each began
+        self._claimed: set[NodeId] = set()  # stopped by a drain or an upgrade, and not started since
         self._sim = sim
         self._identities = {node.id: _identity(node) for node in sim.topology.nodes}
         self._records = defaultdict[ShardId, SlotRecord](SlotRecord)
@@ -105,21 +103,16 @@ class OperationCheck:
             )
 
     def on_start(self, node: NodeSpec) -> None:
-        self._claimed_us.pop(node.id, None)
+        self._claimed.discard(node.id)
         assert self._identities.get(node.id) == _identity(node), f"{node.id} starts, and no log has it (31)"
 
     def on_stop(self, machines: Sequence[Machine], began_us: int, *, needs_claim: bool = False) -> None:
         """Check that a command that began at `began_us` leaves a majority when it stops `machines`. Members
         that have failed since then count as running, because no command can exclude that. But a command that
-        `needs_claim` must exclude the stops of other such commands, unless an undrain has ended a claim."""
+        `needs_claim` must exclude the stops of other such commands."""
         stopping = {machine.id for machine in machines if machine.alive}
-        undrained_us = max((it.ended_us for it in self.undrains), default=-1)
-        excluded = {
-            node
-            for node, since_us in self._claimed_us.items()
-            if needs_claim and self._sim.machines[node].is_stopped and undrained_us < min(since_us, began_us)
-        }
-        self._claimed_us |= dict.fromkeys(stopping, began_us if needs_claim else -1)
+        excluded = {node for node in self._claimed if needs_claim and self._sim.machines[node].is_stopped}
+        self._claimed = self._claimed | stopping if needs_claim else self._claimed - stopping
         for shard in self._sim.topology.shards:
             voters = {node.id for node in shard.nodes}
             if stopping & voters and not self.is_closed(shard.id):

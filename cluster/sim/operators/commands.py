@@ -90,8 +90,8 @@ class Commands:
                 return self._change_replicas(ShardId(shard), 1 if verb == "add" else -1, options)
             case ["failover", shard]:
                 return self._fail_over(ShardId(shard))
-            case ["az", verb, az]:
-                return self._drain(az, is_undo=verb == "undrain")
+            case ["az", verb, az, *force]:
+                return self._drain(az, is_undo=verb == "undrain", force=bool(force))
             case ["upgrade"]:
                 return self._upgrade()
             case ["node", "sync"]:
@@ -237,11 +237,11 @@ class Commands:
             lambda it: fail_over(it, it.admin(), shard, ignore), has_changed, self._replicas(shard) > 0
         )
 
-    def _drain(self, az: str, *, is_undo: bool) -> Command:
+    def _drain(self, az: str, *, is_undo: bool, force: bool) -> Command:
         zone, began_us = [it for it in self._voters() if it.az == az], self._sim.world.now
         if is_undo:
             is_reached = self._for_each(zone, lambda it: it.alive or it.down_since_us >= began_us)
-            return Command(lambda it: drain.undrain(it, az, ignore, reconnect_s=0), is_reached)
+            return Command(lambda it: drain.undrain(it, az, ignore, reconnect_s=0, force=force), is_reached)
         elsewhere = {it.shard for it in self._voters() if it.az != az and not it.spec.journal_only}
         left = {it.shard for it in zone}
 

@@ -269,7 +269,11 @@ class RandomOperators:
             it.gone for it in members
         )
         for line in (found.undo if is_blocked and found.undo else found.finish).split(" && "):
-            yield self._run_with_replicas(line.removeprefix("azimuth "), directory)
+            failure = self._run_with_replicas(command := line.removeprefix("azimuth "), directory)
+            is_force_advised = (
+                f"`{line} --force`" in failure
+            )  # rightly, because all commands have been killed
+            yield self._run(f"{command} --force", directory) if is_force_advised else failure
 
     def _run_with_replicas(self, line: str, directory: Directory) -> str:
         """Run `line`, and add the replicas that it rightly asks for. An unfinished upgrade needs that if a

@@ -32,8 +32,6 @@ class Operators:
         """Run `operation` once in `process`, as the CLI runs the command `name`, such as "shard add"."""
         platform = SimPlatform(self.sim, self.check, directory, process)
         platform.command = name
-        if name == "az undrain":
-            self.check.undrains.append(process)
 
         def command() -> None:
             with using_real_topology(platform, name, ignore):

@@ -7,6 +7,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from azimuth.cluster.control.kubernetes import rollout
 from azimuth.cluster.control.kubernetes.rollout import Member, Rollout, describe_member
 from azimuth.cluster.errors import LaunchError
 from azimuth.cluster.operations import drain
@@ -103,10 +104,12 @@ def test_primary_is_evicted_only_after_a_failover_that_leaves_a_majority(monkeyp
     admin = Mock(clock=clock, statuses=lambda nodes: {it: answers[it] for it in nodes if it in answers})
     launcher = Mock(topology=topology, clock=clock, node_ids=answers.keys, admin=lambda: nullcontext(admin))
     monkeypatch.setattr(drain, "fail_over", api.fail_over)
+    monkeypatch.setattr(rollout, "take_claim", lambda launcher, admin, claim: [claim.node])
+    monkeypatch.setattr(rollout, "release_claims", api.release)
     api.fail_over.side_effect = {
         "refusal": LaunchError("it could not hand over"),
         "another member dies": lambda *_, **__: answers.pop(FIRST[2].id),
     }.get(failure)
     obstacle = Rollout(api, launcher, "", Mock())._evict(shard(FIRST, "old primary", "new", "new")[0])
-    assert [call[0] for call in api.method_calls] == (["fail_over"] if failure else ["fail_over", "evict"])
+    assert [call[0] for call in api.method_calls] == ["fail_over", "release" if failure else "evict"]
     assert bool(obstacle) == bool(failure)
