@@ -244,25 +244,28 @@ def write_restored(
     metavar="SECONDS",
     help="How long to wait for the nodes.  [default: 300]",
 )
+@click.option(
+    "--confirm", "code", default="", metavar="CODE", help="The code that the command has asked for."
+)
 @dir_option
 @json_option
-def init(timeout_s: float, directory: Path, as_json: bool) -> None:
+def init(timeout_s: float, code: str, directory: Path, as_json: bool) -> None:
     """Form a new cluster whose nodes a supervisor runs, and return when every shard serves.
 
     Nodes without data wait for this command, because they cannot tell a first start from lost or unmounted
     volumes. `azimuth up`, `azimuth shard add` and the Helm chart do not need it.
 
     The command may be repeated after an interruption. It records each shard that it has formed in the
-    directory, and never forms that shard again. A read-only directory, as in a container, keeps no record,
-    so do not run the command there from a start script.
+    directory, and never forms that shard again. A read-only directory, as in a container, keeps no record.
+    There the command first fails with a confirmation code, which is valid only until a node restarts.
 
     \b
     Examples:
         azimuth init --dir demo
-        docker compose exec az-a azimuth init --dir /etc/azimuth
+        docker compose exec az-a azimuth init --dir /etc/azimuth --confirm 5d41402a
     """
     with progress("forming the cluster") as on_progress:
-        formed = init_cluster(Launcher(directory), timeout_s, on_progress)
+        formed = init_cluster(Launcher(directory), timeout_s, on_progress, code)
     if as_json:
         print_json({"formed": formed})
     elif formed:

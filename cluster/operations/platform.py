@@ -164,6 +164,11 @@ class Platform(ABC):
         """The name of this copy of the directory, which no copy on another machine has."""
         return str(self.directory)
 
+    @property
+    def can_record_first_start(self) -> bool:
+        """Whether `use_up_first_start` leaves a record. It cannot in a read-only directory."""
+        return True
+
     def issue_certificates(self, topology: Topology) -> None:
         """Issue the TLS certificates that the nodes of `topology` lack."""
         return

@@ -1,10 +1,10 @@
 # Three zones on one machine, each with a node and a volume of its own. In this directory:
 #   azimuth node plan --plain --no-tls az-a=az-a az-b=az-b az-c=az-c > cluster.toml
 #   docker compose up --detach
-#   docker compose exec az-a azimuth init --dir /etc/azimuth
+#   docker compose exec az-a azimuth init --dir /etc/azimuth    # prints a code
+#   docker compose exec az-a azimuth init --dir /etc/azimuth --confirm CODE
 #   redis-cli -p 7001 set hello world
-# Run `init` only for a new database, never from a start script: without it, nodes that lack their volumes wait
-# instead of serving empty.
+# Confirm only a new database. Until then, nodes that lack their volumes wait instead of serving empty.
 # Clients see one Redis, at each of the three ports. The image: deploy/container/Containerfile.
 name: azimuth
 

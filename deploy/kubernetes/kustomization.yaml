@@ -5,7 +5,8 @@
 #   kubectl create namespace azimuth
 #   kubectl --namespace azimuth create secret generic azimuth-tls $(printf ' --from-file=%s' tls/ca.crt tls/0001-*)
 #   kubectl apply --kustomize .
-#   kubectl --namespace azimuth exec azimuth-0 -- azimuth init    # only for a new cluster, once its pods run
+#   kubectl --namespace azimuth exec azimuth-0 -- azimuth init    # once the pods run; it prints a code
+#   kubectl --namespace azimuth exec azimuth-0 -- azimuth init --confirm CODE    # only for a new cluster
 #   kubectl --namespace azimuth exec -it azimuth-0 -- azimuth user create admin
 # No client can log in until that user exists. Keep tls/ safe: its keys permit everything.
 # After a change, such as a new image, apply it and replace the pods one at a time:

@@ -1,14 +1,19 @@
 """The request for a first start: it survives any interruption, and is used up before the shard can serve."""
 
+import errno
+from contextlib import nullcontext
 from dataclasses import replace
 from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
 
+from azimuth.cluster.control.local import cluster_directory
 from azimuth.cluster.control.local.launcher import Launcher
+from azimuth.cluster.errors import ConfigError, LaunchError
 from azimuth.cluster.operations.bootstrap import FirstStart, why_not_formed
 from azimuth.cluster.operations.first_start import advance_first_start
+from azimuth.cluster.operations.init import init_cluster
 from azimuth.cluster.raft.messages import BootstrapPhase
 from azimuth.cluster.system.config import ClusterConfig, save
 from tests.support.statuses import node_status
@@ -102,3 +107,55 @@ def test_directory_holds_a_request_only_from_its_creation_until_its_use(tmp_path
     save(ClusterConfig(TOPOLOGY, formed_shards=FIRST.id), tmp_path / "cluster.toml")
     copy = Launcher(tmp_path)
     assert [copy.first_start(it.id) for it in TOPOLOGY.shards] == [FirstStart.USED, FirstStart.UNRECORDED]
+
+
+class EmptyNodes:
+    """The nodes of the first shard, which were started without their volumes for the `start`-th time."""
+
+    def __init__(self, start):
+        self._start, self.phases = start, {node.id: WAITING for node in FIRST.nodes}
+
+    def statuses(self, nodes):
+        return {
+            node: node_status(
+                cluster_id=TOPOLOGY.cluster_id,
+                node=node,
+                shard=FIRST.id,
+                serving="primary" if self.phases[node] is HAS_LOG else "booting",
+                counters={"bootstrap_phase": self.phases[node], "incarnation": self._start},
+            )
+            for node in nodes
+        }
+
+    def layouts(self, nodes):
+        return {}
+
+    def first_start(self, node, incarnation, may_start):
+        self.phases[node] = HAS_LOG if may_start else PREPARED
+
+
+def run_init(directory, nodes, code=""):
+    save(ClusterConfig(make_topology(shards=1)), directory / "cluster.toml")
+    launcher = Launcher(directory)
+    launcher.admin = lambda: nullcontext(nodes)
+    return init_cluster(launcher, 60, lambda text: None, code)
+
+
+def test_read_only_directory_needs_a_code_that_is_valid_for_one_start_of_the_nodes(tmp_path, monkeypatch):
+    def refused_code(nodes, code=""):
+        with pytest.raises(ConfigError, match="--confirm") as refusal:
+            run_init(tmp_path, nodes, code)
+        assert {*nodes.phases.values()} == {WAITING}
+        return str(refusal.value).split()[-1]
+
+    monkeypatch.setattr(cluster_directory.os, "access", lambda *_: False)
+    code = refused_code(nodes := EmptyNodes(1))
+    assert run_init(tmp_path, nodes, code) == [FIRST.id] and run_init(tmp_path, nodes) == []
+    assert refused_code(EmptyNodes(2), code) == refused_code(EmptyNodes(2)) != code
+
+
+def test_shard_does_not_start_if_its_record_cannot_be_written(tmp_path, monkeypatch):
+    monkeypatch.setattr(cluster_directory, "mark_shared", Mock(side_effect=OSError(errno.ENOSPC, "no space")))
+    with pytest.raises(LaunchError, match="no space"):
+        run_init(tmp_path, nodes := EmptyNodes(1))
+    assert {*nodes.phases.values()} == {PREPARED}

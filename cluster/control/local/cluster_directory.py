@@ -379,15 +379,23 @@ class ClusterDirectory(Platform):
     def request_first_start(self, shard: ShardId) -> None:
         mark_shared(self._marker(shard, NEW))
 
+    @property
+    def can_record_first_start(self) -> bool:
+        markers = self.directory / MARKERS_NAME
+        return os.access(markers if os.path.exists(markers) else self.directory, os.W_OK)
+
     def use_up_first_start(self, shard: ShardId) -> None:
-        with suppress(OSError):  # a read-only directory holds no request either
-            mark_shared(self._marker(shard, FORMED))
-        if os.path.exists(request := self._marker(shard, NEW)):
-            try:
+        request = self._marker(shard, NEW)
+        try:
+            if self.can_record_first_start:
+                mark_shared(self._marker(shard, FORMED))
+            if os.path.exists(request):
                 request.unlink(missing_ok=True)
                 sync_directory(request.parent)
-            except OSError as error:
-                raise LaunchError(f"{request} cannot be deleted: {error.strerror}") from None
+        except OSError as error:
+            raise LaunchError(
+                f"cannot record the first start in {request.parent}: {error.strerror}"
+            ) from None
 
     def nodes_with_files(self) -> list[NodeId]:
         paths = self.directory.glob("nodes/*-[0-9][0-9][0-9]")

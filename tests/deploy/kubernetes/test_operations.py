@@ -375,7 +375,9 @@ def test_manifests_give_a_cluster_that_can_be_administered_and_updated(kubernete
     kubernetes.wait_until(
         lambda: "first start" in kubernetes.execute("status", "--json").stdout, "the nodes wait"
     )
-    kubernetes.azimuth("init")
+    refusal = kubernetes.execute("init")
+    assert refusal.returncode == 1 and "--confirm" in refusal.stderr
+    kubernetes.azimuth("init", "--confirm", refusal.stderr.split()[-1])
     kubernetes.wait_until(lambda: sum(map(kubernetes.is_ready, kubernetes.pods())) == 3, "the pods are ready")
     kubernetes.azimuth("status", "--wait")
     kubernetes.azimuth("user", "create", "admin", "--password-file", "-", stdin=PASSWORD)
