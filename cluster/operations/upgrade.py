@@ -174,8 +174,9 @@ def _start_stopped(
                 stopped.remove(node)
             else:
                 _restart_by(restart, platform, admin, node)
-    elif stopped:
-        _restart_locally(platform, stopped, on_progress)
+    elif stopped:  # without a claim, a node that another command has started meanwhile must not be stopped
+        platform.start(stopped)
+        await_serving(platform, stopped, on_progress)
     return stopped
 
 
