@@ -111,7 +111,7 @@ class Staleness(Part):
         may still stay open without a limit. The caller repeats this with the time of its first call.
 
         The announcement is sent only once all shards have answered since that time, so an attempt that is
-        bound to fail leaves them independent. A shard that has neither slots nor a leader is still being added.
+        bound to fail leaves them independent. A shard without slots and a leader is still being added.
         """
         context, authority = self._context, self._authority
         others = [it.id for it in context.topology.shards[1:]]

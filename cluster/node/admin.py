@@ -327,9 +327,8 @@ class NodeAdmin:
         while shards := node.staleness.prepare_for_logins(since_us):
             if node.host.now_us() >= since_us + CHANGE_TIMEOUT_S * 1e6:
                 raise ConfigError(
-                    f"no primary of shard {', '.join(shards)} confirms the change, and a shard that is cut off "
-                    "would go on admitting every client: logins are not required yet, see `azimuth status` "
-                    "and try again"
+                    f"no primary of shard {', '.join(shards)} confirms the change, and a shard that is cut "
+                    "off would stay open: logins are not required yet, see `azimuth status` and try again"
                 )
             await self._sleep(ANNOUNCEMENT_POLL_S)
 

@@ -10,12 +10,12 @@ and moves primaries one at a time until the zones are balanced.
 """
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 
 from azimuth.cluster.az.balance import better_place
 from azimuth.cluster.engine.protocol import REJECTED
-from azimuth.cluster.errors import AzimuthError, ConfigError, LaunchError
+from azimuth.cluster.errors import ConfigError, LaunchError
 from azimuth.cluster.node.maintenance_claims import Claim
 from azimuth.cluster.operations.admin import Admin, ask
 from azimuth.cluster.operations.cluster_status import (
@@ -26,7 +26,7 @@ from azimuth.cluster.operations.cluster_status import (
     primaries_by_shard,
 )
 from azimuth.cluster.operations.failover import FailedOver, check_has_successor, fail_over
-from azimuth.cluster.operations.maintenance import disown_claim, release_claims, release_zone, take_claim
+from azimuth.cluster.operations.maintenance import drain_claim, release_claims, release_zone
 from azimuth.cluster.operations.node_status import NodeStatus, ServingState
 from azimuth.cluster.operations.platform import Platform, await_serving
 from azimuth.cluster.operations.progress import Part, Progress, within
@@ -60,48 +60,28 @@ def drain(platform: Platform, az: str, on_progress: Progress) -> Change:
     """Move all primaries out of the zone `az` and stop its nodes, except those that a supervisor runs. Raises
     ConfigError or LaunchError."""
     _check_has_log(platform)
-    with _locked_zone(platform, az, on_progress) as zone, platform.admin() as admin:
+    with _locked_zone(platform, az, on_progress) as zone, platform.admin() as admin, ExitStack() as stack:
         change = Change(left=platform.supervised(zone))
         for shard in platform.topology.shards:
             stands_without(platform, admin, shard.id, zone, on_progress)
-        claim = Claim(az, "", platform.owner)
-        gone = take_claim(platform, admin, claim)
+        gone = stack.enter_context(drain_claim(platform, admin, az))
         record_unfinished(platform, DRAIN + az, "")
-        try:
-            _vacate(platform, admin, zone, gone, change, on_progress)
-            check_no_node_was_added(platform, zone, az)
-        except AzimuthError:
-            with suppress(AzimuthError):
-                disown_claim(platform, admin, claim)
-            raise
+        leave(platform, admin, zone, gone, change.moved, on_progress)
+        for number, shard in enumerate(platform.topology.shards):
+            here = [node.id for node in shard.nodes if node.id in zone]
+            if not here:
+                continue
+            step_progress = within(on_progress, f"shard {shard.id}", number, len(platform.topology.shards))
+            stands_without(platform, admin, shard.id, gone, step_progress)
+            leave(platform, admin, here, gone, change.moved, step_progress)  # it may have been elected again
+            step_progress(f"stopping {', '.join(here)}")
+            change.nodes += platform.stop(here)
+            stands_without(platform, admin, shard.id, gone, step_progress)  # a member may have failed
+        check_no_node_was_added(platform, zone, az)
         if not change.left:
-            release_claims(platform, admin, lambda other: other in (claim, claim._replace(owner="")))
-        else:
-            disown_claim(platform, admin, claim)
+            release_claims(platform, admin, {Claim(az, "", platform.owner), Claim(az, "", "")}.__contains__)
         record_unfinished(platform, DRAIN + az, None)
     return change
-
-
-def _vacate(
-    platform: Platform,
-    admin: Admin,
-    zone: list[NodeId],
-    gone: list[NodeId],
-    change: Change,
-    on_progress: Progress,
-) -> None:
-    """Move the primaries out of `zone` and stop its nodes, shard by shard. `gone` are all claimed nodes."""
-    leave(platform, admin, zone, gone, change.moved, on_progress)
-    for number, shard in enumerate(platform.topology.shards):
-        here = [node.id for node in shard.nodes if node.id in zone]
-        if not here:
-            continue
-        step_progress = within(on_progress, f"shard {shard.id}", number, len(platform.topology.shards))
-        stands_without(platform, admin, shard.id, gone, step_progress)
-        leave(platform, admin, here, gone, change.moved, step_progress)  # it may have been elected again
-        step_progress(f"stopping {', '.join(here)}")
-        change.nodes += platform.stop(here)
-        stands_without(platform, admin, shard.id, gone, step_progress)  # a member may have failed
 
 
 @contextmanager

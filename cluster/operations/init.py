@@ -16,6 +16,8 @@ from azimuth.cluster.operations.progress import Progress
 from azimuth.cluster.raft.messages import BootstrapPhase
 from azimuth.cluster.types import ShardId
 
+_UNPREPARED = frozenset({BootstrapPhase.WAITING, BootstrapPhase.EMPTY})
+
 
 def init_cluster(
     platform: Platform, timeout_s: float, on_progress: Progress, code: str = ""
@@ -44,8 +46,13 @@ def init_cluster(
                 problem = why_not_formed(shard, answers, FirstStart.USED if is_used else FirstStart.REQUESTED)
                 if problem is not None and problem.is_loss:
                     raise ShardLost(problem.text)
-            if not is_requested and len(answers) == len(platform.node_ids()):
-                _check_none_is_empty(platform, answers)
+                phases = {answers[node].bootstrap_phase for node in voters_of(shard) if node in answers}
+                if not is_requested and len(answers) == len(platform.node_ids()) and phases <= _UNPREPARED:
+                    raise ConfigError(
+                        f"shard {shard.id} has no data, and a read-only directory cannot show whether it has "
+                        "had any. If it has, mount its volumes or restore a snapshot. If the cluster is new, "
+                        f"repeat the command with --confirm {confirmation_code(answers)}"
+                    )
             nodes = [node.id for shard in waiting for node in shard.nodes]
             silent = ", ".join(node for node in nodes if node not in answers)
             shards = ", ".join(shard.id for shard in waiting)
@@ -56,15 +63,3 @@ def confirmation_code(answers: Answers) -> str:
     """Return a code that changes whenever one of the answering nodes restarts."""
     processes = sorted((node, it.incarnation) for node, it in answers.items())
     return hashlib.sha256(repr(processes).encode()).hexdigest()[:8]
-
-
-def _check_none_is_empty(platform: Platform, answers: Answers) -> None:
-    """Raise ConfigError, with the confirmation code, if a shard waits for a request."""
-    for shard in platform.topology.shards:
-        phases = [answers[node].bootstrap_phase for node in voters_of(shard)]
-        if {*phases} <= {BootstrapPhase.WAITING, BootstrapPhase.EMPTY}:
-            raise ConfigError(
-                f"shard {shard.id} has no data, and the read-only directory {platform.directory} cannot show "
-                "whether it has had any. If it has, mount its volumes or restore a snapshot. If the cluster "
-                f"is new, repeat the command with --confirm {confirmation_code(answers)}"
-            )

@@ -13,6 +13,7 @@ command in the same directory, whose lock shows that the earlier one has ended, 
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from functools import partial
 from typing import Final
 
 from azimuth.cluster.az.topology import Topology
@@ -81,11 +82,21 @@ def release_claims(platform: Platform, admin: Admin, is_released: Callable[[Clai
     _change_claims(platform, admin, lambda claims: [it for it in claims if not is_released(it)])
 
 
-def disown_claim(platform: Platform, admin: Admin, claim: Claim) -> None:
-    """Record that the command with `claim` has ended. Raises AzimuthError if that cannot be committed."""
-    _change_claims(
-        platform, admin, lambda claims: [it._replace(owner="") if it == claim else it for it in claims]
-    )
+@contextmanager
+def drain_claim(platform: Platform, admin: Admin, az: str) -> Iterator[list[NodeId]]:
+    """Claim the zone `az`, and yield all claimed nodes. Unless the command is interrupted or releases the
+    claim, it remains without an owner. Raises ClaimConflict or AzimuthError."""
+    own, ended = Claim(az, "", platform.owner), Claim(az, "", "")
+    disown = partial(_change_claims, platform, admin, lambda old: [ended if it == own else it for it in old])
+    claimed = take_claim(platform, admin, own)
+    try:
+        yield claimed
+    except AzimuthError:
+        with suppress(AzimuthError):
+            disown()
+        raise
+    with suppress(AzimuthError):  # the zone is drained either way
+        disown()
 
 
 def release_zone(platform: Platform, admin: Admin, az: str, *, force: bool) -> None:

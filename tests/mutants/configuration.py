@@ -149,7 +149,7 @@ MUTANTS = (
         why="a drain reports success although the shard has stopped",
         file="cluster/operations/drain.py",
         old="platform.stop(here)\n",
-        new="platform.stop(here)\n        continue\n",
+        new="platform.stop(here)\n            continue\n",
         test="tests/operations/test_drain.py",
     ),
 )

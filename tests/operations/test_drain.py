@@ -1,5 +1,7 @@
 """A drain does not report success if a failure has taken the shard's majority meanwhile."""
 
+from contextlib import nullcontext
+
 import pytest
 
 from azimuth.cluster.control.admin_client import AdminClient
@@ -27,6 +29,6 @@ def test_drain_fails_if_another_zone_stops_at_the_same_time(tmp_path, monkeypatc
     monkeypatch.setattr(AdminClient, "statuses", statuses)
     monkeypatch.setattr(launcher, "supervised", lambda _: [])
     monkeypatch.setattr(launcher, "stop", stop)
-    monkeypatch.setattr("azimuth.cluster.operations.drain.take_claim", lambda *_: ["0001-001"])
+    monkeypatch.setattr("azimuth.cluster.operations.drain.drain_claim", lambda *_: nullcontext(["0001-001"]))
     with pytest.raises(LaunchError, match="needs 0001-002"):
         drain(launcher, "az-a", lambda _: None)
