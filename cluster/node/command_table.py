@@ -61,5 +61,6 @@ class CommandTableUpdater:
         table.listpack_form = self.listpack_form
         if clients.native_path is not None:
             clients.native_path.learn(table, runs_scripts=not clients.lanes.encloses_scripts)
+            clients.publish_state()  # functions may now await their review
         if self._users.engine is not None:
             self._users.engine.learn(table)

@@ -5,6 +5,7 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 
 from azimuth.cluster.engine.protocol import Lane
+from azimuth.cluster.front.protocol.lua import disabled_library
 from azimuth.cluster.node.clients.manager import Clients
 from azimuth.cluster.node.context import NodeContext
 from azimuth.cluster.node.grace import Grace
@@ -41,6 +42,7 @@ class ShardHost:
         self.execute, self.keys_of = clients.lanes.execute, clients.keys_of
         self.has_first_key_only = clients.has_first_key_only
         self.library_editor = clients.server_state.scripts.library_editor
+        self.disabled_library = disabled_library
         self.on_step_finished = search.run_held_queries
         self.has_postponed_searches = search.has_postponed_queries
         self.wall_ms, self.expect_work = context.wall_ms, grace.expect
@@ -123,6 +125,9 @@ class FunctionsPart(Part):
 
     def on_slow_tick(self, now_us: int) -> None:
         self._context.functions.on_tick()
+
+    def on_serving_changed(self, serving: Serving) -> None:
+        self._context.functions.restart_review()
 
     def on_topology(self) -> None:
         self._context.functions.set_shards([shard.id for shard in self._context.topology.shards])

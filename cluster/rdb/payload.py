@@ -1,6 +1,6 @@
 """The payloads of DUMP and RESTORE: a type, a value, the RDB version in 2 bytes, and a checksum."""
 
-from collections.abc import Container, Generator, Iterator
+from collections.abc import Container, Generator, Iterable, Iterator
 from typing import Final
 
 from azimuth.cluster.rdb import bloom
@@ -11,13 +11,15 @@ from azimuth.cluster.rdb.encoding import (
     VALKEY_VERSION,
     RdbError,
     crc64,
+    encode_string,
     is_known_version,
     read_length,
+    read_string,
     read_time,
     skip_string,
 )
 from azimuth.cluster.rdb.packed import PADDED_BYTES_MIN, ListpackForm
-from azimuth.cluster.rdb.parser import KEY_METADATA, read_byte, skip_key_metadata
+from azimuth.cluster.rdb.parser import FUNCTION, KEY_METADATA, read_byte, skip_key_metadata
 from azimuth.cluster.rdb.values import (
     NO_EXPIRY,
     Edit,
@@ -61,6 +63,25 @@ def payload_trailer(value_type: int, crc: int) -> bytes:
     """Return the version and the checksum that end a payload. `crc` is the checksum of its type and value."""
     version = b"%c\0" % _NEWER_TYPES.get(value_type, _OLDEST_ENGINE_VERSION)
     return version + crc64(version, crc).to_bytes(8, "little")
+
+
+def libraries_in(dump: bytes) -> list[bytes] | None:
+    """Return the code of each library in a payload of FUNCTION RESTORE, or None if the payload is invalid."""
+    body, at, libraries = dump[:-_TRAILER_BYTES], 0, []
+    try:
+        while at < len(body) and body[at] == FUNCTION:
+            code, at = read_string(body, at + 1)
+            libraries.append(code)
+    except RdbError, IndexError:
+        return None
+    return libraries if at == len(body) and _has_right_checksum(dump, is_redis=True) else None
+
+
+def with_libraries(dump: bytes, libraries: Iterable[bytes]) -> bytes:
+    """Return a payload of FUNCTION RESTORE that has `libraries`, and the RDB version of `dump`."""
+    records = [b"%c%b" % (FUNCTION, encode_string(code)) for code in libraries]
+    body = b"".join([*records, dump[-_TRAILER_BYTES:-8]])
+    return body + crc64(body).to_bytes(8, "little")
 
 
 def payload_version(payload: bytes) -> int:

@@ -1,12 +1,16 @@
 """A script's calls are checked when they run, however its text reaches them. The engines are real."""
 
+from unittest.mock import Mock
+
 import pytest
 
 from azimuth.cluster.front.commands.script_cache import digest_of
 from azimuth.cluster.front.protocol import lua
+from azimuth.cluster.front.protocol.resp import Command, encode_command
 from azimuth.cluster.front.rules.key_guard import TEXT_BYTES_MAX, guarded
+from azimuth.cluster.front.session.translation import translated
 from tests.engine.replica_pair import replica_pair
-from tests.engine.rewriting_front import Front
+from tests.engine.rewriting_front import Front, raw_reply
 from tests.support.stock_engine import redis8_binary, redis_binary, valkey_binary
 
 pytestmark = pytest.mark.process
@@ -141,3 +145,52 @@ def test_library_with_an_earlier_release_s_edits_gets_the_checks(front):
     )
     assert front.engine.call(b"FUNCTION", b"LOAD", b"REPLACE", front.scripts.library_for_engine(stored))
     assert "only database 0" in str(front.engine.call(b"FCALL", b"run", b"0", b"SELECT", b"1"))
+
+
+def declared(count):
+    return "".join(f"local v{number} = {number}\n" for number in range(count))
+
+
+@pytest.mark.parametrize("call", ["redis.call", "redis['ca' .. 'll']"])
+def test_code_with_200_local_variables_gets_the_checks(front, call):
+    body = f"redis.call('INFO') return {call}(unpack(ARGV)) -- the end"
+    assert "only database 0" in str(run(front, "EVAL", declared(200) + body, "SELECT", "1"))
+    callback = f"function(_, ARGV) {body}\nend"
+    library = f"#!lua name=calls\n{declared(200)}redis.register_function('run', {callback})"
+    edited = front.scripts.library_for_engine(library.encode())
+    assert lua.as_written(edited) == library.encode()
+    assert Front(front.engine).scripts.library_for_engine(edited) == edited
+    assert front.engine.call(b"FUNCTION", b"LOAD", b"REPLACE", edited) == b"calls"
+    assert "only database 0" in str(front.engine.call(b"FCALL", b"run", b"0", b"SELECT", b"1"))
+    assert front.engine.call(b"FCALL", b"run", b"0", b"SET", b"k", b"1") == b"OK"
+
+
+def test_disabled_library_keeps_its_code_and_runs_none_of_it(front):
+    used = " + ".join(f"v{number}" for number in range(60))
+    callback = f"function(_, args) return redis.call(unpack(args)), {used} end"
+    library = f"#!lua name=calls\n{declared(200)}redis.register_function('run', {callback})".encode()
+    load = b"FUNCTION", b"LOAD", b"REPLACE"
+    assert front.engine.call(*load, library) == b"calls"
+    refusal = front.engine.call(*load, front.scripts.library_for_engine(library))
+    assert "Error compiling function" in str(refusal) and "60 upvalues" in str(refusal)
+    disabled = lua.disabled_library(library, [b"run", b"other"])
+    assert (lua.as_written(disabled), front.scripts.library_for_engine(disabled)) == (library, disabled)
+    assert front.engine.call(*load, disabled) == b"calls"
+    for command in (b"FCALL", b"FCALL_RO"):
+        assert "library is disabled" in str(front.engine.call(command, b"run", b"0", b"SET", b"k", b"1"))
+
+
+def test_library_that_a_transaction_restores_is_checked_in_that_transaction(front):
+    call = front.engine.call
+    library = (
+        b"#!lua name=calls\nredis.register_function('run', function(_, a) return redis.call(unpack(a)) end)"
+    )
+    assert call(b"FUNCTION", b"LOAD", b"REPLACE", library + b" " * 500) == b"calls"  # the dump is compressed
+    dump, state = call(b"FUNCTION", b"DUMP"), Mock(scripts=front.scripts)
+    for payload, expected in (dump, b"+OK"), (dump[:-1] + bytes([dump[-1] ^ 1]), b"-ERR"):
+        words = [b"FUNCTION", b"RESTORE", payload, b"FLUSH"]
+        raw, _ = translated(
+            Command(words, encode_command(words)), front.table.lookup(words), Mock(), state, 2
+        )
+        assert raw_reply(front.engine, raw).startswith(expected)
+        assert "only database 0" in str(call(b"FCALL", b"run", b"0", b"SELECT", b"1"))

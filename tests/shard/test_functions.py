@@ -7,7 +7,8 @@ from functools import partial
 
 import pytest
 
-from azimuth.cluster.front.protocol.resp import encode_array, encode_command
+from azimuth.cluster.front.protocol.resp import encode_array, encode_bulk, encode_command
+from azimuth.cluster.rdb.payload import libraries_in, with_libraries
 from azimuth.cluster.shard import functions, sequencer
 from azimuth.cluster.shard.functions import ClusterFunctions
 from azimuth.cluster.shard.messages import FunctionsMessage
@@ -86,7 +87,9 @@ class Place:
                 dump = self.library or b""
                 return b"$%d\r\n%b\r\n" % (len(dump), dump)
             case b"LIST", b"WITHCODE":
-                return encode_array([encode_command([b"library_code", self.library])] if self.library else [])
+                listed = [*map(encode_bulk, (b"library_code", self.library or b"", b"functions"))]
+                listed.append(encode_array([encode_command([b"name", b"f"])]))
+                return encode_array([encode_array(listed)] if self.library else [])
             case b"RESTORE", dump, b"FLUSH":
                 self.restored += 1
                 self.library = dump or None
@@ -94,6 +97,8 @@ class Place:
             case b"LOAD", *replace, code:
                 if self.library is not None and not replace:
                     return EXISTS
+                if code == b"TOO MANY UPVALUES":
+                    return b"-ERR Error compiling function: user_function:2: more than 60 upvalues\r\n"
                 self.library = code
                 return NAME
             case _:
@@ -115,6 +120,12 @@ class Place:
 
     def library_editor(self) -> Callable[[bytes], bytes] | None:
         return self.editor
+
+    def disabled_library(self, code: bytes, functions: Sequence[bytes]) -> bytes:
+        return b"DISABLED " + b" ".join(functions).upper()
+
+    def on_route_changed(self) -> None:
+        pass
 
     def now_us(self) -> int:
         return self.world.now
@@ -442,6 +453,54 @@ def test_library_is_edited_whether_it_existed_or_was_loaded_or_restored() -> Non
     first.functions.set_shards(SHARDS[:1])
     world.run()
     assert first.library == b"Restored"
+
+
+@pytest.mark.parametrize("shard", SHARDS[:2])
+def test_new_primary_holds_functions_until_it_has_edited_its_libraries_without_other_shards(shard) -> None:
+    world = World()
+    world.loses = lambda message: True
+    node = world.nodes[shard]
+    node.library, node.editor, node.error = b"old", bytes.upper, b"-OOM\r\n"
+    world.run_idle(2_000_000)
+    assert node.functions.awaits_review
+    node.error = b""
+    node.functions.restart_review()
+    while node.functions.awaits_review:
+        world.run(1_000)
+    assert node.library == b"OLD"
+
+
+def test_library_that_cannot_be_loaded_with_its_edits_is_disabled() -> None:
+    world = World()
+    first = world.nodes[SHARDS[0]]
+    first.library, first.editor = b"too many upvalues", bytes.upper
+    world.run_idle(3_000_000)
+    assert world.libraries() == [b"DISABLED F"] * 3
+    assert not first.functions.awaits_review
+
+
+def test_review_does_not_bring_back_a_library_that_was_deleted_meanwhile() -> None:
+    world = World()
+    first = world.nodes[SHARDS[0]]
+    first.library, first.editor = b"old", bytes.upper
+    first.call(b"DELETE", b"l")
+    first.functions.restart_review()
+    world.run_idle(3_000_000)
+    assert world.libraries() == [None] * 3
+    assert not first.functions.awaits_review
+
+
+@pytest.mark.parametrize("is_from_client", [True, False], ids=["client", "first shard"])
+def test_restored_libraries_never_reach_an_engine_without_their_edits(is_from_client) -> None:
+    world = World()
+    node, footer = world.nodes[SHARDS[0 if is_from_client else 1]], b"\x0a" + bytes(9)
+    node.editor = bytes.upper
+    world.run_idle(3_000_000)
+    restored = node.restored
+    world.nodes[SHARDS[0]].call(b"RESTORE", with_libraries(footer, [b"one", b"two"]), b"FLUSH")
+    while node.restored == restored:
+        world.run(500)
+    assert libraries_in(node.library) == [b"ONE", b"TWO"]
 
 
 # -- stored versions, and shards that have lost their logs

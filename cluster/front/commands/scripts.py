@@ -68,6 +68,7 @@ class Scripts:
         self._plain = plain
         self._on_translated = on_translated
         self._edit_again = lru_cache(_KEPT_MAX)(self._edit)
+        self._edited_libraries: set[tuple[bytes, bool]] = set()  # by digest, and whether keys are checked
         # By the client's digest; only scripts with flags or edits. As in the engine, EVAL never evicts a
         # loaded script.
         self._loaded: dict[bytes, _Known] = {}
@@ -79,6 +80,7 @@ class Scripts:
     def forget_edits(self) -> None:
         """Edit each script again when it is next sent or loaded, because the engine has new commands."""
         self._edit_again.cache_clear()
+        self._edited_libraries.clear()
 
     def may_write(self, command: Command, spec: CommandSpec) -> bool:
         """Return whether a command may write, taking a script's `no-writes` flag into account. Raises Err for
@@ -165,8 +167,16 @@ class Scripts:
         return self.library_for_engine if table is not None and "fcall" in table.specs else None
 
     def library_for_engine(self, text: bytes) -> bytes:
-        guard = partial(self._guarded, keys=self._slots() is not None, library=True)
-        return lua.library_for_engine(text, cluster_enabled=not self._plain, guard=guard)
+        keys = self._slots() is not None
+        if (digest_of(text), keys) in self._edited_libraries:
+            return text
+        guard = partial(self._guarded, keys=keys, library=True)
+        edited = lua.library_for_engine(text, cluster_enabled=not self._plain, guard=guard)
+        if len(self._edited_libraries) >= KNOWN_MAX:
+            self._edited_libraries.clear()
+        if self._table() is not None:
+            self._edited_libraries.add((digest_of(edited), keys))
+        return edited
 
     def _guarded(self, text: bytes, *, keys: bool, library: bool = False) -> bytes:
         table = self._table()

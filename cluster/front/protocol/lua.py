@@ -10,7 +10,8 @@ runs it, and on any other server the wrappers have no effect.
 """
 
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
+from itertools import islice
 from typing import Final
 
 from azimuth.cluster.lua_files import LuaTemplate, load_lua
@@ -41,6 +42,22 @@ _GUARDED: Final = re.compile(
     rb"azimuth_calls\((.*?register_function)\)|azimuth_keys\((.*?)%b(?:, 1)?\)" % re.escape(HERE), re.DOTALL
 )
 
+# Lua allows 200 local variables in a function. Code that may be near this limit becomes a function of its
+# own, so that the wrappers do not count.
+_LOCALS_MAX: Final = 180
+_DECLARATION: Final = re.compile(rb"\b(?:local|(for))\s+\w+((?:\s*,\s*\w+)*)")
+_PRELUDES: Final = re.compile(rb"(?:%b.*?%b)+" % (re.escape(_BEGIN), re.escape(_END)))
+_NESTED_BEGIN: Final = _BEGIN + b"local function azimuth_main(%b)" + _END
+_NESTED_END: Final = b"\n" + _BEGIN + b"end return azimuth_main()" + _END
+_DISABLING: Final = (
+    b"redis.register_function{function_name = '%b', flags = {'no-writes'}, callback = function() return {err "
+    b"= 'ERR This library is disabled, because it cannot be loaded with the checks that keep its writes "
+    b"safe: send its code from FUNCTION LIST WITHCODE to FUNCTION LOAD REPLACE, and correct the error'} end} "
+)
+_DISABLED: Final = re.compile(
+    rb"%b(?:%b)+do return end%b" % (re.escape(_BEGIN), re.escape(_DISABLING) % rb"\w+", re.escape(_END))
+)
+
 _INFO: Final = LuaTemplate(__file__, "info_wrapper.lua")
 _REGISTERS: Final = load_lua(__file__, "register_wrapper.lua", NO_CLUSTER=NO_CLUSTER)
 
@@ -58,8 +75,8 @@ def script_for_engine(text: bytes, place: Callable[[], Mapping[str, object]]) ->
     """Return the Lua script with its INFO calls wrapped, so that they report the node's values instead of the
     engine's. `place` returns those values by field name."""
     if not _CALLS_INFO.search(text):
-        return text
-    return _wrapped(text, _INFO.fill(PLACE=f"[==[{place_text(place())}]==]"), registers=False)
+        return _nested(text)
+    return _nested(_wrapped(text, _INFO.fill(PLACE=f"[==[{place_text(place())}]==]"), registers=False))
 
 
 def library_for_engine(
@@ -70,18 +87,42 @@ def library_for_engine(
     The edits make INFO calls report the node's values, and enforce the `no-cluster` flag. `guard` is a
     function that edits the source first; it adds the run-time checks around `redis.call`.
     """
+    if _DISABLED.match(split(text)[1]):
+        return text
     text = guard(as_written(text))
     registers = cluster_enabled and b"no-cluster" in text
     if not (registers or _CALLS_INFO.search(text)):
-        return text
+        return _nested(text)
     wrappers = _INFO.fill(PLACE="redis.pcall('info', 'server')") + (b" " + _REGISTERS if registers else b"")
-    return _wrapped(text, wrappers, registers=registers)
+    return _nested(_wrapped(text, wrappers, registers=registers))
+
+
+def disabled_library(text: bytes, functions: Sequence[bytes]) -> bytes:
+    """Return a library whose `functions` only return an error, and whose own code is kept but never runs."""
+    head, code = split(as_written(text))
+    return head + prelude(*(_DISABLING % name for name in functions), b"do return end") + code
+
+
+def _nested(text: bytes) -> bytes:
+    """Move the code of an edited script or library into a function, if it has many local variables."""
+    head, code = split(text)
+    if (preludes := _PRELUDES.match(code)) is None:
+        return text
+    rest = code[preludes.end() :]
+    declarations = islice(_DECLARATION.finditer(rest), _LOCALS_MAX + 1)
+    count = sum(1 + 3 * bool(found[1]) + found[2].count(b",") for found in declarations)  # `for` hides three
+    begin = _NESTED_BEGIN % (
+        b"..." if b"..." in rest.replace(HERE, b"") else b""
+    )  # it takes a local variable
+    return text if count <= _LOCALS_MAX else head + preludes[0] + begin + rest + _NESTED_END
 
 
 def as_written(text: bytes) -> bytes:
     """Remove all wrappers that the node added to a Lua script or library, and return it as the client wrote
     it."""
     head, code = split(text)
+    if code.startswith(_BEGIN) and code.endswith(_NESTED_END):
+        code = re.sub(re.escape(_NESTED_BEGIN) % rb"\.*", b"", code.removesuffix(_NESTED_END), count=1)
     while code.startswith(_BEGIN) and _END in code:
         wrappers, _, code = code.partition(_END)
         if b"azimuth_all" in wrappers:

@@ -335,6 +335,11 @@ class EngineHost(SessionHost, Protocol):
         ...
 
     @property
+    def holds_functions(self) -> bool:
+        """Whether FCALL has to wait, because a library may lack its checks (shard/functions.py)."""
+        ...
+
+    @property
     def blocks_writes_to_any_key(self) -> bool:
         """Whether commands that can change any key, such as FLUSHALL, have to wait because slots are being
         moved."""

@@ -87,6 +87,7 @@ class Sender:
         if node is not None and (
             (changes_any and node.blocks_writes_to_any_key)
             or (spec.name in command_sets.ALL_SCRIPTS and node.holds_scripts)
+            or (spec.name == "fcall" and node.holds_functions)
         ):
             self._pipeline.wait_for_primary(command)
             return False

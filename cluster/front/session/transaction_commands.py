@@ -322,7 +322,8 @@ class TransactionCommands:
         )
         if node is not None and transaction.writes and route is Route.PRIMARY:
             awaits_move = awaits_move or not node.maybe_admit_write(self._client.id, transaction.slot)
-        if route is Route.WAIT or awaits_move:
+        awaits_review = node is not None and "fcall" in transaction.specs and node.holds_functions
+        if route is Route.WAIT or awaits_move or awaits_review:
             self._pipeline.wait_for_primary(command, transaction.slot)
             return
         is_local, digests = route is not Route.LEADER, transaction.script_digests

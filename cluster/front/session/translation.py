@@ -12,6 +12,7 @@ from azimuth.cluster.front.protocol.resp import OK, Command, encode_command, str
 from azimuth.cluster.front.rules import determinism, module_rewrites
 from azimuth.cluster.front.session import restore, slow_log
 from azimuth.cluster.front.session.host import EngineHost, SessionHost, SharedServerState
+from azimuth.cluster.rdb.payload import libraries_in, with_libraries
 from azimuth.cluster.shard.publications import COPY
 
 
@@ -29,6 +30,11 @@ def translated(
     elif name in CHANGING:  # inside a transaction, in a cluster of one shard
         if name == "function|load":
             raw = encode_command([*args[:-1], server_state.scripts.library_for_engine(args[-1])])
+        elif name == "function|restore" and (libraries := libraries_in(args[2])):
+            dump = with_libraries(args[2], map(server_state.scripts.library_for_engine, libraries))
+            if len(dump) > determinism.LOGGED_BYTES_MAX:
+                dump = b""  # the engine rejects this payload, but would close the connection for the long one
+            raw = encode_command([*args[:2], dump, *args[3:]])
         rewrite = partial(_review_functions, host)
     elif name in cursors.CURSOR_AT:
         raw = cursors.for_engine(args, cursors.CURSOR_AT[name], host.engine_mark)

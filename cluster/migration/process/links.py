@@ -14,15 +14,12 @@ from azimuth.cluster.migration.process.copy import CopyDecoder
 from azimuth.cluster.migration.process.discovery import Discovery, Slots
 from azimuth.cluster.migration.process.link import LinkState, SourceLink
 from azimuth.cluster.migration.record import Definition, Position, Source
-from azimuth.cluster.rdb.encoding import RdbError, read_string
+from azimuth.cluster.rdb.encoding import RdbError
 from azimuth.cluster.rdb.engine_format import DEFAULT_FORMAT, EngineFormat
-from azimuth.cluster.rdb.parser import FUNCTION
-from azimuth.cluster.rdb.payload import convert_payload
+from azimuth.cluster.rdb.payload import convert_payload, libraries_in
 from azimuth.cluster.runtime.valkey.index_records import load_index_records
 from azimuth.cluster.system.valkey.modules import ModuleFile
 from azimuth.cluster.types import Slot
-
-PAYLOAD_TRAILER_BYTES: Final = 10  # RDB version and checksum
 
 
 class _AnyType:
@@ -124,13 +121,6 @@ class SourceLinks:
         return [[*words[:3], payload, *words[4:]]]
 
     def libraries_in(self, payload: bytes) -> Sequence[bytes]:
-        body, at, libraries = payload[:-PAYLOAD_TRAILER_BYTES], 0, []
-        try:
-            while at < len(body):
-                if body[at] != FUNCTION:
-                    raise RdbError("it has something other than function libraries")
-                code, at = read_string(body, at + 1)
-                libraries.append(code)
-        except (RdbError, IndexError) as error:
-            raise ValueError(f"the payload is invalid: {error}") from None
+        if (libraries := libraries_in(payload)) is None:
+            raise ValueError("the payload is damaged, or has something other than function libraries")
         return libraries

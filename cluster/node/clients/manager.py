@@ -552,6 +552,10 @@ class Clients(Part):
     def holds_scripts(self) -> bool:
         return self._context.moves.holds_scripts or self.foreign_slots.holds_scripts
 
+    @property
+    def holds_functions(self) -> bool:
+        return self.is_primary and self._context.functions.awaits_review
+
     def has_unfenced_commands(self) -> bool:
         """Return whether the engine may still run commands whose client or lane has gone."""
         return self._lane_loss is not None or self.lanes.has_abandoned
@@ -695,6 +699,7 @@ class Clients(Part):
             held,
             moving,
             context.moves.throttle.period_ends_us,
+            self.holds_functions,
             self._reachable_leader is None,
         )
 
@@ -1030,7 +1035,7 @@ class Clients(Part):
             or bool(self.monitors)
             or self.logs_all,  # the native path can record only some commands for SLOWLOG
             holds_writes=bool(self.write_refusal or self.disk_refusal.reason) and self.is_primary,
-            holds_scripts=context.moves.busy or self.cross_shard.has_found_strays,
+            holds_scripts=context.moves.busy or self.cross_shard.has_found_strays or self.holds_functions,
             holds_listings=bool(self.foreign_slots.in_listings),
             holds_publishers=self.cross_shard.relay.is_full,
             may_be_busy=self.may_be_busy,
