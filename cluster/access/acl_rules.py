@@ -8,11 +8,13 @@ runs on the user's behalf. That keeps scripts from calling them.
 If the engine has only commands that this version knows, and no module, the rules stay as they are.
 """
 
+import re
 from collections.abc import Iterable, Sequence
 from functools import lru_cache
 from typing import Final
 
 from azimuth.cluster.access.access_string import split_selectors
+from azimuth.cluster.front.protocol.command_sets import SCRIPTS
 from azimuth.cluster.front.protocol.command_table import CommandSpec, CommandTable, Disposition
 from azimuth.cluster.front.rules import determinism, module_rewrites
 
@@ -20,6 +22,8 @@ HOLDS_SHARED_STATE = False
 
 _ALIASES: Final = {"allcommands": "+@all", "nocommands": "-@all"}
 _CACHED_MAX: Final = 64
+_KEY_RULE: Final = re.compile(r"[~%]|(?i:allkeys|resetkeys)$")
+_KEY_RIGHTS: Final = re.compile(r"^%\w+~")
 
 
 def without_module_categories(access: str, table: CommandTable | None) -> list[str]:
@@ -54,6 +58,24 @@ def selectors_that_allow(access: str, spec: CommandSpec, table: CommandTable) ->
     outside of parentheses count as a selector."""
     selectors = split_selectors(without_module_categories(access, table)) or []
     return [rules for rules in selectors if _is_allowed(spec, rules)]
+
+
+@lru_cache(_CACHED_MAX)
+def selectors_for_delivery_counts(access: str, table: CommandTable | None) -> tuple[str, ...]:
+    """Return the selectors that let the replacement of XREADGROUP run XCLAIM for a user who may not claim.
+
+    The node then refuses that user's own XCLAIM. It could not enforce that in the user's scripts, so a user
+    who may run scripts gets no selector.
+    """
+    selectors = split_selectors(access.split()) or []
+    if table is None or not table.specs.keys() >= {"xreadgroup", "xclaim"}:
+        return ()
+    others = [table.specs[name] for name in ("xclaim", "xautoclaim", *SCRIPTS) if name in table.specs]
+    if any(_is_allowed(spec, rules) is not False for rules in selectors for spec in others):
+        return ()
+    reading = [rules for rules in selectors if _is_allowed(table.specs["xreadgroup"], rules) is not False]
+    keys = ([_KEY_RIGHTS.sub("~", rule) for rule in rules if _KEY_RULE.match(rule)] for rules in reading)
+    return tuple(f"({' '.join([*patterns, '+xclaim'])})" for patterns in keys)
 
 
 def denials_for_everyone(table: CommandTable | None) -> list[str]:

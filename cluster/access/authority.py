@@ -18,10 +18,12 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
+from azimuth.cluster.access.acl_rules import selectors_for_delivery_counts
 from azimuth.cluster.access.confirmation import Confirmation, decode_confirmation
 from azimuth.cluster.access.engine_users import OnReply
 from azimuth.cluster.errors import InDoubt, NoPermission
 from azimuth.cluster.front.clients.client_state import Client
+from azimuth.cluster.front.protocol.command_table import CommandTable
 from azimuth.cluster.front.protocol.resp import OK
 from azimuth.cluster.node.context import NodeContext
 from azimuth.cluster.node.setting_names import LOGINS_ANNOUNCED
@@ -88,6 +90,10 @@ class ChangeAuthority:
     def rules_of(self, user: str) -> str:
         """Return the access string that is in effect for `user`, or "" if no login is required."""
         return self._context.users.rules_of(user)
+
+    def is_xclaim_reserved(self, user: str, table: CommandTable | None) -> bool:
+        """Return whether the engine allows XCLAIM to `user` only for the node's replacement of XREADGROUP."""
+        return bool(selectors_for_delivery_counts(self.rules_of(user), table))
 
     def check_subscription(self, client: Client, args: list[bytes], on_done: OnReply) -> None:
         """Check whether a client may run a command such as SUBSCRIBE with the channels in `args`. `on_done`

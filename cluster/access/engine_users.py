@@ -21,6 +21,7 @@ commands need not wait.
    users are sent again, and their lanes stay open meanwhile.
 7. During a slot move, all users have further rules, from which scripts read the foreign slots
    (foreign_keys.py).
+8. A user may have XCLAIM only so that XREADGROUP can log delivery counts. The front refuses its own calls.
 """
 
 from collections import deque
@@ -187,6 +188,7 @@ class EngineUsers:
         self._confirmed &= names
         for name, user in users.items():
             access = acl_rules.rules_for_engine(user.access, self._table)
+            access += acl_rules.selectors_for_delivery_counts(user.access, self._table)
             access = [*acl_rules.with_rule_in_selectors(access, NO_FOREIGN_SLOTS), *self._foreign_rules]
             rules = ["reset", "on", "nopass", *access, *LANE_RULES, *determinism.ACL_RULES]
             self._send(["ACL", "SETUSER", engine_name(name), *rules], partial(answered, name))

@@ -3,6 +3,7 @@
 from collections.abc import Callable
 
 import pytest
+from redis import Redis
 from redis.exceptions import ResponseError
 
 from tests.e2e.raw import slot_of
@@ -167,3 +168,43 @@ def test_function_sees_cluster_mode_on_every_shard_and_keeps_its_source(cluster:
         with pytest.raises(ResponseError, match="'no-cluster' flag is set"):
             client.fcall("alone", 0)
         assert repr(ASKS_INFO.decode()) in repr(client.function_list(withcode=True))
+
+
+def test_library_is_checked_in_the_transaction_that_restores_it_and_after_a_failover(make_cluster) -> None:
+    cluster = make_cluster(shards=1)
+    callback = b"function(_, args) return redis.call(unpack(args)) end"
+    with stock_engine(valkey_binary()) as engine, engine.connect() as connection:
+        connection.call(b"FUNCTION", b"LOAD", b"#!lua name=a\nredis.register_function('run', %b)" % callback)
+        dump = connection.call(b"FUNCTION", b"DUMP")
+    with cluster.node_client(cluster.primary("0001")) as client, client.pipeline() as transaction:
+        transaction.execute_command("FUNCTION", "RESTORE", dump).fcall("run", 0, "SELECT", 1)
+        assert "only database 0" in str(transaction.execute(raise_on_error=False)[1])
+    assert run_azimuth(cluster.launcher.directory, "failover", "0001").returncode == 0
+    with cluster.node_client(cluster.primary("0001")) as client:
+        assert client.fcall("run", 0, "SET", "k", 1) == "OK"
+        with pytest.raises(ResponseError, match="only database 0"):
+            client.fcall("run", 0, "SELECT", 1)
+
+
+def test_delivery_counts_of_a_user_who_may_not_claim_survive_a_failover(make_cluster) -> None:
+    cluster = make_cluster(shards=1)
+    for user, access in ("default", "~* &* +@all"), ("reader", "~s +xreadgroup +multi +exec +discard"):
+        done = run_azimuth(
+            cluster.launcher.directory, "user", "create", user, "--no-password", "--access", access
+        )
+        assert done.returncode == 0, done.stderr
+    host, port = cluster.address(cluster.primary("0001"))
+    claim = "XCLAIM", "s", "g", "thief", 0, "1-0"
+    with Redis(host, port) as owner, Redis(host, port, username="reader", password="any") as reader:
+        owner.xadd("s", {"f": 1}, id="1-0")
+        owner.xgroup_create("s", "g", id="0")
+        for start in ">000":
+            assert reader.xreadgroup("g", "c", {"s": start})
+        for sender in (reader, reader.pipeline()):
+            with pytest.raises(ResponseError, match="no permissions to run the 'xclaim'"):
+                sender.execute_command(*claim).execute()
+        assert b"no permissions" in owner.execute_command("ACL", "DRYRUN", "reader", *claim)
+    assert run_azimuth(cluster.launcher.directory, "failover", "0001").returncode == 0
+    with cluster.node_client(cluster.primary("0001")) as client:
+        (entry,) = client.xpending_range("s", "g", "-", "+", 9)
+        assert (entry["consumer"], entry["times_delivered"]) == ("c", 4)

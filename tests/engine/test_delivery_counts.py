@@ -4,6 +4,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from azimuth.cluster.access.acl_rules import selectors_for_delivery_counts
 from azimuth.cluster.front.protocol.resp import Command, encode_command
 from azimuth.cluster.front.rules import determinism
 from azimuth.cluster.front.session.translation import translated
@@ -98,17 +99,45 @@ def test_read_of_new_entries_is_not_replaced(pair):
     assert front.rewritten("direct", words) == words
 
 
-def test_user_without_xclaim_still_reads(pair):
-    engine, front = pair.primary, Front(pair.primary)
+def read_as(engine, access, way="direct"):
+    """Read the pending entries of `s` as a user with the rules `access`, and return the reply."""
+    front = Front(engine)
     prepare(engine)
-    rules = [rule.encode() for rule in determinism.ACL_RULES]
+    rules = [*access.split(), *selectors_for_delivery_counts(access, front.table), *determinism.ACL_RULES]
     assert (
-        engine.call(b"ACL", b"SETUSER", b"reader", b"on", b"nopass", b"~*", b"+xreadgroup", *rules) == b"OK"
+        engine.call(b"ACL", b"SETUSER", b"reader", b"reset", b"on", b"nopass", *map(str.encode, rules))
+        == b"OK"
     )
     engine.call(b"AUTH", b"reader", b"any")
-    reply = front("direct", "XREADGROUP GROUP g c COUNT 1 STREAMS s 0")
+    reply = front(way, "XREADGROUP GROUP g c STREAMS s 0")
     engine.call(b"AUTH", b"default", b"any")
-    assert reply == [[b"s", [[b"1-0", [b"f", b"$-1"]]]]]
+    return reply
+
+
+@pytest.mark.parametrize(
+    ("access", "way"),
+    [
+        ("~* +xreadgroup", "direct"),
+        ("~other +get (allkeys resetkeys %RW~s +@stream -xclaim -xautoclaim)", "direct"),
+        *(("~* +@all -xclaim", way) for way in WAYS),
+    ],
+)
+def test_replica_has_the_counts_of_a_user_without_xclaim(pair, access, way):
+    assert not isinstance(read_as(pair.primary, access, way), Exception)
+    pair.wait_for_replica()
+    assert counts(pair.primary) == counts(pair.replica) == [2, 1, 2]
+
+
+@pytest.mark.parametrize("access", ["~* +xreadgroup +eval", "~s +xreadgroup (~t +xclaim)"])
+def test_read_whose_counts_cannot_be_logged_is_refused(pair, access):
+    assert "grant the user +xclaim" in str(read_as(pair.primary, access))
+    assert counts(pair.primary) == [1, 1, 1]
+
+
+@pytest.mark.parametrize("access", ["~t +xreadgroup", "~* +get"])
+def test_user_who_may_not_read_gets_the_engine_s_refusal(pair, access):
+    reply = str(read_as(pair.primary, access))
+    assert reply.startswith(("NOPERM", "ERR The user executing")) and "xclaim" not in reply
 
 
 def test_probe_for_a_transaction_delivers_nothing(pair):

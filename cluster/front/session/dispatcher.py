@@ -233,6 +233,9 @@ class Dispatcher:
         if maybe_hold_if_stale(host, self._pipeline, command, spec):
             return
         check_data_are_complete(host, command, spec, readonly=self._client.readonly)
+        user, authority = self._client.user, host.server_state.authority
+        if spec.name == "xclaim" and authority is not None and authority.is_xclaim_reserved(user, host.table):
+            raise NoPermission(f"User {user} has no permissions to run the 'xclaim' command")
         counts_entries = spec.full_name in slow_log.LENGTHS and not host.is_forwarding
         if counts_entries and self._sender.may_count_log_entries(spec) is None:
             self._pipeline.wait_for_primary(command)

@@ -227,7 +227,9 @@ class TransactionCommands:
         if bypasses_engine and name not in PUBSUB and not self._node_commands.authorize(command, spec):
             return
         rules = "" if authority is None else authority.rules_of(self._client.user)
-        if (bypasses_engine or spec.is_about_index) and transaction.authorized_with is None:
+        if (
+            bypasses_engine or spec.is_about_index or name == "xclaim"
+        ) and transaction.authorized_with is None:
             transaction.authorized_with = rules
         slot = host.server_state.slot_of(spec, command.args)
         if slot is not None:

@@ -8,7 +8,7 @@ from azimuth.cluster.front.commands import client_counts, command_info, config, 
 from azimuth.cluster.front.commands.scripts import ABOUT_SCRIPTS, libraries_as_written
 from azimuth.cluster.front.lanes.reply_rewriting import Rewrite, change_elements, change_text
 from azimuth.cluster.front.protocol.command_table import CHANGING, CommandSpec, CommandTable
-from azimuth.cluster.front.protocol.resp import OK, Command, encode_command, strict_integer
+from azimuth.cluster.front.protocol.resp import OK, Command, encode_bulk, encode_command, strict_integer
 from azimuth.cluster.front.rules import determinism, module_rewrites
 from azimuth.cluster.front.session import restore, slow_log
 from azimuth.cluster.front.session.host import EngineHost, SessionHost, SharedServerState
@@ -63,6 +63,10 @@ def translated(
         raw, rewrite = config.for_engine(args, host.parameters)
     elif name == "config|resetstat":
         rewrite = partial(_reset, host)
+    elif name == "acl|dryrun" and args[3].lower() == b"xclaim" and server_state.authority is not None:
+        if server_state.authority.is_xclaim_reserved(args[2].decode(errors="replace"), host.table):
+            denial = encode_bulk(b"User %b has no permissions to run the 'xclaim' command" % args[2])
+            return raw, lambda reply: reply if reply[:1] == b"-" else denial
     elif name == "acl|log":
         rewrite = partial(host.rewrite_acl_log, args=args, protocol=protocol)
     elif name == "client|unblock" and (number := strict_integer(args[2])) is not None:

@@ -1,5 +1,6 @@
 -- XCLAIM with JUSTID leaves the delivery count of an entry as it is, and logs it. An entry without fields has
--- been deleted: the read has not counted it, and XCLAIM would remove it. A user without XCLAIM only reads.
+-- been deleted: the read has not counted it, and XCLAIM would remove it. XAUTOCLAIM does the same for one
+-- entry. access/acl_rules.py lets most other users run XCLAIM here, and the read of the rest is refused.
 -- A read of pending entries never waits, so BLOCK, which Redis 7.0 refuses in scripts, is left out.
 -- luacheck: read globals each_option option_name
 include('../options.lua')
@@ -13,14 +14,25 @@ local function rewrite(run, words, alone)
     end
     if streams_at then break end
   end
+  local count, claims = math.floor((#words - (streams_at or #words)) / 2), {}
+  local function may(name, key) return redis.acl_check_cmd(name, key, 'group', 'consumer', 0, 0) and name end
+  for at = #words - 2 * count + 1, #words - count do
+    local key = tostring(words[at])
+    if option_name(words[at + count]) ~= '>' then
+      claims[key] = may('xclaim', key) or may('xautoclaim', key)
+      if not claims[key] and redis.acl_check_cmd(unpack(call)) then
+        return nil, 'NOPERM To give all replicas the same delivery counts, this XREADGROUP also runs XCLAIM: \z
+          grant the user +xclaim and write access to the key'
+      end
+    end
+  end
   local reply = run(unpack(call))
   if type(reply) ~= 'table' or reply.err then return reply end
-  local count, is_read_again = (#words - streams_at) / 2, {}
-  for at = streams_at + 1, streams_at + count do
-    if option_name(words[at + count]) ~= '>' then is_read_again[tostring(words[at])] = true end
-  end
   local function log(key, entries)
-    if not (is_read_again[key] and redis.acl_check_cmd('xclaim', key, group, consumer, 0, 0)) then return end
+    for _, entry in ipairs(claims[key] == 'xautoclaim' and entries or {}) do
+      if entry[2] then redis.call('xautoclaim', key, group, consumer, 0, entry[1], 'COUNT', 1, 'JUSTID') end
+    end
+    if claims[key] ~= 'xclaim' then return end
     for first = 1, #entries, 4000 do
       local ids = {}
       for at = first, math.min(first + 3999, #entries) do
