@@ -75,6 +75,14 @@ def test_common_updates_act_as_in_the_module(front, way):
         assert front.engine.call(b"JSON.MGET", b"k", b"new", b"$") == expected, command
 
 
+@pytest.mark.parametrize("way", WAYS)
+def test_update_that_would_miss_the_members_that_its_filter_selects_is_refused(front, way):
+    reset(front.engine, b'{"o":{"x":{"v":1},"y":{"v":2}}}')
+    for command in ("JSON.SET k $.o[?(@.v==2)].v 5", "JSON.DEL k $.o[?(@.v==2)]", "JSON.TOGGLE k $[?(@.x)]"):
+        assert "would not update the members" in str(front(way, command)), command
+    assert front(way, "JSON.DEL k $.o[?(@.v==3)]") == 0
+
+
 def random_document(rng, depth):
     kind = rng.randrange(5) if depth else 0
     if kind == 0:

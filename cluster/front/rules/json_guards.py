@@ -9,7 +9,7 @@ the expected structure at a match. These are the causes:
 * JSON.MSET has overlapping paths in one key, and the first stores an array. If both are the root of a new
   key, the module loses the second value.
 * A filter selects among the members of an object. The module then takes a member's position for its name,
-  and updates the wrong member if one is named like a position.
+  and updates the wrong member if one is named like a position. Otherwise it misses the match.
 
 Reads and updates also crash if an array index does not fit into 64 bits, or if a path has so many steps,
 parentheses or operators that the module's stack overflows.

@@ -21,8 +21,8 @@ local function rewrite(run, words, alone)
     if option_name(words[at + count]) ~= '>' then
       claims[key] = may('xclaim', key) or may('xautoclaim', key)
       if not claims[key] and redis.acl_check_cmd(unpack(call)) then
-        return nil, 'NOPERM To give all replicas the same delivery counts, this XREADGROUP also runs XCLAIM: \z
-          grant the user +xclaim and write access to the key'
+        return nil, 'NOPERM To give all replicas the same delivery counts, this XREADGROUP also runs \z
+          XCLAIM: grant the user +xclaim and write access to the key'
       end
     end
   end

@@ -37,5 +37,12 @@ local function unsafe_path(words, key, path)
       return 'ERR ' .. words[1]:upper() .. ' is refused: a filter on an object whose members are named by \z
         numbers selects the wrong member, which can crash RedisJSON; name the members in the path'
     end
+    local types = redis.acl_check_cmd('json.type', key) and not dots:find('%.%.')
+      and cjson.encode(redis.pcall('json.type', key, parent)) or ''
+    if types:find('"object"') and not types:find('"array"')
+      and cjson.encode(redis.pcall('json.type', key, path)):find('%["') then
+      return 'ERR ' .. words[1]:upper() .. ' is refused: RedisJSON would not update the members of an \z
+        object that a filter selects; name the members in the path'
+    end
   end
 end
