@@ -126,8 +126,12 @@ class ClusterDefinitions(Sequencer):
         elif not self._host.can_record_definitions():
             self._host.execute(words, on_reply)
         else:
-            change = Change(words, self.new_stamp())
-            self._host.execute(command_to_change(change, is_from_client=True), on_reply)
+            try:
+                command = command_to_change(Change(words, self.new_stamp()), is_from_client=True)
+            except Err as error:  # the FILTER has no exact form
+                on_reply(error.resp())
+            else:
+                self._host.execute(command, on_reply)
 
     def _dump(self, on_reply: OnReply) -> None:
         # An ERR reply would end the retries, but a script's error may be temporary.

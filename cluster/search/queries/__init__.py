@@ -15,6 +15,7 @@
 | rescan.py | the repair of indexes in an engine that has replayed the log late |
 | definitions.py, definition_store.py | index definitions, and how a shard stores them |
 | definition_guards.py, query_guards.py | what is refused because it can crash the module |
+| exact_filters.py | the guards that keep the FILTER of an index from failing |
 | document_deletion.py | FT.DROPINDEX … DD |
 | valkey_search.py | the rules that keep the answers of valkey-search complete |
 | permissions.py | a user's right to the documents of an index |

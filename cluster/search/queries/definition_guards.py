@@ -9,15 +9,16 @@ It also corrects a FILTER that the module would apply differently to a loaded sn
 
 import re
 from collections.abc import Collection, Sequence
-from itertools import accumulate
 from typing import Final
 
 from azimuth.cluster.errors import Err
+from azimuth.cluster.search.queries.exact_filters import guarded
 from azimuth.cluster.search.queries.options import whole_number
 from azimuth.cluster.search.queries.plan import quoted
 from azimuth.cluster.search.queries.query_guards import check_divisors, check_path
 
 FILTER_TOKENS_MAX: Final = 2_000  # the module evaluates and frees an expression recursively
+_TOTAL_TOKENS_MAX: Final = 20 * FILTER_TOKENS_MAX  # with guards, which are mostly side by side in parentheses
 # Not among them: `geodistance` reads past its arguments, `to_str` can return freed memory, `split` and
 # `format` are suspected of corrupting memory, and `matched_terms` needs a query.
 _FUNCTIONS: Final = (
@@ -32,7 +33,6 @@ _TOKEN: Final = re.compile(
 )
 # With an M outside this range, the module keeps a null pointer as the graph. A huge DIM overflows its sizes.
 _VECTOR_RANGES: Final = {b"M": range(2, 4_097), b"DIM": range(1, 65_537)}
-_NESTING_MAX: Final = 100  # of the parentheses that `_guarded` looks into
 _TAG_OPTIONS: Final = b"SEPARATOR CASESENSITIVE WITHSUFFIXTRIE INDEXEMPTY INDEXMISSING".split()
 
 
@@ -64,58 +64,38 @@ def fields_of_filter(expression: bytes) -> set[bytes]:
 
 
 def exact_filter(expression: bytes) -> bytes:
-    """Return a FILTER whose conditions first check that their fields exist, or `expression` if they all do.
-
-    If a condition lacks a field, the first scan skips the document, but a write or a load indexes it.
-    """
+    """Return a FILTER that cannot fail for any document (exact_filters.py), or `expression` if it is one.
+    Raises Err if there is no such filter."""
     try:
-        tokens = _split_tokens(expression.strip())
+        tokens = tuple(_split_tokens(expression.strip()))
     except Err:
         return expression  # `check_filter` reports the error
-    changed = _guarded(tokens, 0)
-    return expression if changed == tokens else b" ".join(changed)
-
-
-def _guarded(tokens: list[bytes], nesting: int) -> list[bytes]:
-    """Return an expression in which each operand of && and || is false if one of its fields is missing."""
-    result: list[bytes] = []
-    checked: set[bytes] | None = {b"@__key"}  # the fields that exist if all operands so far are true
-    start = depth = 0
-    for at, token in enumerate([*tokens, b"||"]):
-        depth += (token == b"(") - (token == b")")
-        if depth == 0 and token in (b"&&", b"||"):
-            operand, start = tokens[start:at], at + 1
-            result += [*_guarded_operand(operand, checked or {b"@__key"}, nesting), token]
-            if checked is not None and len(operand) == 4 and operand[0].lower() == b"exists":
-                checked.add(operand[2])
-            checked = checked if token == b"&&" else None
-    return result[:-1] if depth == 0 else tokens
-
-
-def _guarded_operand(tokens: list[bytes], checked: set[bytes], nesting: int) -> list[bytes]:
-    first = next((at for at, token in enumerate(tokens) if token != b"!"), 0)
-    depths = list(accumulate((token == b"(") - (token == b")") for token in tokens[first:]))
-    if len(depths) > 2 and all(depths[:-1]) and nesting < _NESTING_MAX:  # it is in parentheses
-        return [*tokens[: first + 1], *_guarded(tokens[first + 1 : -1], nesting + 1), tokens[-1]]
-    tested = {field for name, field in zip(tokens, tokens[2:], strict=False) if name.lower() == b"exists"}
-    fields = sorted({token for token in tokens if token[:1] == b"@"} - tested - checked)
-    guards = [token for field in fields for token in (b"exists", b"(", field, b")", b"&&")]
-    return [b"(", *guards, *tokens, b")"] if guards else tokens
+    if tokens.count(b"(") != tokens.count(b")") or (changed := guarded(tokens)) == tokens:
+        return expression
+    return b" ".join(_split_tokens(b" ".join(changed)))  # a restore applies the same limits
 
 
 def _split_tokens(expression: bytes) -> list[bytes]:
-    tokens, at = list[bytes](), 0
+    """Split a FILTER into tokens. Raises Err if one is unknown, or if the module may recurse too deeply. The
+    depth of a parenthesis is at most its number of own tokens, plus the depth of its deepest inner one."""
+    tokens, at, levels = list[bytes](), 0, [[0, 0]]
     while at < len(expression):
         if (found := _TOKEN.match(expression, at)) is None:
             raise Err(
                 f"Syntax error at offset {at} of the FILTER {quoted(expression)}. To put a quote into a "
                 "string, enclose the string in the other kind of quotes"
             )
-        if len(tokens) == FILTER_TOKENS_MAX:
+        if found[1] == b")" and len(levels) > 1:
+            inner = sum(levels.pop())
+            levels[-1][1] = max(levels[-1][1], inner)
+        levels[-1][0] += 1
+        if sum(levels[-1]) + len(levels) > FILTER_TOKENS_MAX + 1 or len(tokens) == _TOTAL_TOKENS_MAX:
             raise Err(
                 f"The FILTER has more than {FILTER_TOKENS_MAX:,} operands and operators, which can crash the "
                 "search module: store its result in a field"
             )
+        if found[1] == b"(":
+            levels.append([0, 0])
         tokens.append(found[1])
         at = found.end()
     return tokens
