@@ -373,11 +373,16 @@ def test_manifests_give_a_cluster_that_can_be_administered_and_updated(kubernete
     kubernetes.kubectl("create", "secret", "generic", "azimuth-tls", *files)
     apply("1")
     kubernetes.wait_until(
-        lambda: "first start" in kubernetes.execute("status", "--json").stdout, "the nodes wait"
+        lambda: [it["status"]["phase"] for it in kubernetes.pods().values()] == ["Running"] * 3,
+        "the pods run",
     )
-    refusal = kubernetes.execute("init")
-    assert refusal.returncode == 1 and "--confirm" in refusal.stderr
-    kubernetes.azimuth("init", "--confirm", refusal.stderr.split()[-1])
+    kubernetes.wait_until(  # no pod is ready before the shard has formed
+        lambda: "first start" in kubernetes.execute("status", "--json", pod="azimuth-0").stdout,
+        "the nodes wait",
+    )
+    refusal = kubernetes.execute("init", pod="azimuth-0")
+    assert refusal.returncode == 1 and "--confirm" in refusal.stderr, refusal.stderr
+    kubernetes.azimuth("init", "--confirm", refusal.stderr.split()[-1], pod="azimuth-0")
     kubernetes.wait_until(lambda: sum(map(kubernetes.is_ready, kubernetes.pods())) == 3, "the pods are ready")
     kubernetes.azimuth("status", "--wait")
     kubernetes.azimuth("user", "create", "admin", "--password-file", "-", stdin=PASSWORD)
