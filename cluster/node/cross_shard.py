@@ -8,13 +8,16 @@ from typing import Final
 from azimuth.cluster.access.engine_users import DEFAULT
 from azimuth.cluster.errors import ClusterDown, NoPermission, ReplyError
 from azimuth.cluster.front.clients.client_state import Client
-from azimuth.cluster.front.lanes.lane import Receiver, ScriptReply
+from azimuth.cluster.front.commands.scripts import Scripts
+from azimuth.cluster.front.lanes.lane import ClientLane, Receiver, ScriptReply
 from azimuth.cluster.front.protocol.channel_patterns import matches
-from azimuth.cluster.front.protocol.resp import encode_integer
+from azimuth.cluster.front.protocol.command_table import CommandSpec
+from azimuth.cluster.front.protocol.resp import Command, encode_integer
 from azimuth.cluster.front.session.session import Session
 from azimuth.cluster.node.clients.lanes import Lanes
 from azimuth.cluster.node.context import NodeContext
 from azimuth.cluster.node.messages.confirmations import Confirmations
+from azimuth.cluster.node.messages.publishers import Publishers
 from azimuth.cluster.node.part import Part
 from azimuth.cluster.shard.cross_shard_writes import CrossShardWrites
 from azimuth.cluster.shard.routing.gossip import Publication
@@ -45,6 +48,7 @@ class CrossShardEffects(Part):
         self._sessions = sessions
         self._lanes = lanes
         self.relay = confirmations.relay
+        self.publishers = Publishers(context, lanes.execute)
         self._strays = CrossShardWrites(keys_of, self._is_ours, self._remove)
         self.awaiting_primary: set[object] = set()  # the requests whose PUBLISH this replica passes on
 
@@ -59,10 +63,24 @@ class CrossShardEffects(Part):
 
     # -- PUBLISH ---------------------------------------------------------------------------------------
 
+    def publisher_receiver(
+        self,
+        receiver: Receiver,
+        lane: ClientLane,
+        commands: Sequence[tuple[Command, CommandSpec]],
+        scripts: Scripts,
+    ) -> Receiver:
+        """Wrap the `receiver` of the reply to `commands`, if it must wait for the relay."""
+        if not (self._context.is_primary and self.publishers.may_publish(commands, scripts)):
+            return receiver
+        if any(spec.name == "fcall" for _, spec in commands):
+            self.publishers.read_libraries()
+        return lane.as_publisher(receiver, self.relay.after_relay)
+
     def publish_from_replica(
         self, session: Client, words: list[bytes], on_done: Callable[[bytes], None]
     ) -> None:
-        """Handle PUBLISH on a replica by sending it to this shard's primary, and reply after its commit.
+        """Handle PUBLISH on a replica by sending it to this shard's primary, and reply after its relay.
 
         As in Redis Cluster, the reply counts only this node's subscriptions.
         """
@@ -125,9 +143,12 @@ class CrossShardEffects(Part):
             answer = partial(self._confirmations.answer, sender, publication.number)
             if self._context.is_primary and self._context.replica.draining_to is None:
                 words = b"PUBLISH", publication.channel, publication.message
-                self._lanes.execute(words, lambda reply: answer(reply[:1] != b"-"))
+                self._lanes.execute(words, partial(self._on_published, answer))
             else:
                 answer(False)
+
+    def _on_published(self, answer: Callable[[bool], None], reply: bytes) -> None:
+        self.relay.after_relay(self._context.replica.stream.offset, partial(answer, reply[:1] != b"-"))
 
     # -- scripts ---------------------------------------------------------------------------------------
 

@@ -107,7 +107,7 @@ class Excuse(Enum):
     FAILED_LOGIN = _BEHIND, "A node that is behind has earlier users, so it may deny a valid login."
 
     # Published messages (checkers/pubsub.py and client.py).
-    RELAYED_MESSAGE_LATE = _RELAYED, "A message of one shard can overtake a message of another."
+    MESSAGE_GIVEN_UP = _RELAYED, "A shard that is cut off learns only later that it has missed a message."
     SUBSCRIBER_DISCONNECTED = (
         "reference/messages.md#when-a-subscriber-is-disconnected",
         "A forwarder disconnects a subscriber for which the log may lack a message.",

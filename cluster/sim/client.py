@@ -543,27 +543,16 @@ class SimClient:
         self._attempt(pending)
 
     def _choose_shard_of_broadcast(self, pending: Pending) -> None:
-        """Record whether a PUBLISH may run on another shard than that of its subscribers. In every second
-        run with a router, some do so: in a transaction with a key, or at any node without the router."""
+        """Let some PUBLISH commands avoid the router's first shard, in every second run with a router: in a
+        transaction with a key, or at any node without the router."""
         op, config = pending.op, self.sim.config
         relays = config.relays_broadcasts and config.seed % 2 == 0
-        op.is_relayed = self.router is None or (relays and op.number % 4 == 0)
-        if op.is_relayed and self.router is not None and op.number % 8 == 0:
+        if relays and self.router is not None and op.number % 8 == 0:
             nodes = [node for _, nodes in sorted(self.sim.serving_nodes.items()) for node in nodes]
             pending.machine = self.sim.machines[nodes[op.number // 8 % len(nodes)]]
-        elif op.is_relayed and self.router is not None:
+        elif relays and self.router is not None and op.number % 4 == 0:
             read = pack([b"MULTI"]) + pack([b"GET", op.key.encode()])
             pending.data, pending.replies = read + pending.data + pack([b"EXEC"]), 4
-
-    def _is_published_at_first_shard(self, op: Op) -> bool:
-        """Return whether the PUBLISH `op` has run on the shard at which the router has always subscribed."""
-        sim = self.sim
-        if self.router is None or sim.safety is None or sim.shards[0] in sim.owners.emptied_shards:
-            return False
-        return (
-            pack([b"PUBLISH", op.key.encode(), str(op.argument).encode()])
-            in sim.safety.shards[sim.shards[0]].stream
-        )
 
     def end_listening(
         self, listener: Listener, pending: Pending, result: Result, messages: list[bytes]
@@ -683,7 +672,9 @@ class SimClient:
             op.ended_us = self.sim.world.now
         if result is Result.OK:
             op.reply = self.sim.workload_of(op).understand(op, reply)
-            op.is_relayed = op.is_relayed and not self._is_published_at_first_shard(op)
+            if op.command == "PUBLISH" and self.sim.safety is not None:
+                message = op.key.encode(), str(op.argument).encode()
+                op.may_be_given_up = self.sim.safety.loss_reports.may_be_given_up(message)
             self.sim.on_acknowledged(op, pending.shard)
         elif op.command == PIPELINE:
             op.reply = self.sim.workload_of(op).understand(op, pending.received)

@@ -621,7 +621,8 @@ class Simulation(OperatedCluster):
         def listeners() -> list[Listener]:
             return [one for driver in self.drivers if (one := driver.client.lasting_listener) is not None]
 
-        if listeners() and any(op.is_relayed for op in self.history):
+        unsure = (op.command == "PUBLISH" and op.may_be_given_up is not False for op in self.history)
+        if listeners() and len(self.shards) > 1 and any(unsure):
             self.go(LOSS_REPORT_US + 4000 * self.config.raft.election_timeout_max_ms, lambda: not listeners())
         for listener in listeners():
             listener.leave(is_final=True)

@@ -9,6 +9,7 @@ SERVICE, RELAY = "cluster/node/messages/service.py", "cluster/node/messages/rela
 SUBSCRIPTIONS, SUBSCRIBER = "cluster/front/session/pubsub.py", "cluster/front/session/subscriber.py"
 POSITIONS = "cluster/node/messages/relay_positions.py"
 CLUSTER_TESTS = "tests/node/test_cluster_subscribers.py::"
+ORDER_TESTS = "tests/node/test_message_order.py::"
 TESTS = "tests/router/test_subscribers.py::"
 PLAIN_RUN = SUBSCRIBER_TESTS + "test_subscribers_of_a_plain_cluster"
 SHARDED_RUN = SUBSCRIBER_TESTS + "test_subscribers_of_a_router_with_two_shards"
@@ -114,6 +115,13 @@ MUTANTS = (
         old="self._committed[shard] = number",
         new="pass",
         test=CLUSTER_TESTS + "test_message_whose_confirmation_was_lost_is_not_published_again",
+    ),
+    Mutant(
+        why="a publisher gets its reply before the other shards have its message",
+        file=RELAY,
+        old="if self._waiting or not self._is_relayed(offset):",
+        new="if False:",
+        test=ORDER_TESTS + "test_message_does_not_overtake_an_acknowledged_one_of_another_shard",
     ),
     Mutant(
         why="a relayed message overtakes an earlier one that the network has lost",

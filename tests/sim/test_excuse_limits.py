@@ -11,6 +11,8 @@ from azimuth.cluster.front.session import closing
 from azimuth.cluster.front.session.outage_wait import OutageWait
 from azimuth.cluster.front.session.subscriber import Subscriber
 from azimuth.cluster.front.settlement.protocol import NEXT, SESSION
+from azimuth.cluster.node.messages.relay import Relay
+from azimuth.cluster.node.messages.relay_positions import RelayPositions
 from azimuth.cluster.raft.messages import RequestVote
 from azimuth.cluster.router import routing_table
 from azimuth.cluster.scenario.workloads.base import Request
@@ -277,17 +279,22 @@ def test_subscriber_in_cluster_mode_may_miss_no_message_while_no_role_changes(mo
     assert "no role has changed" in Simulation(config).run().violations[0].text
 
 
-def test_message_that_is_published_at_the_first_shard_does_not_count_as_relayed():
+def test_message_of_another_shard_may_not_be_late(monkeypatch):
     workloads = (
         WorkloadConfig("register", 1, 5.0, keys=1),
         WorkloadConfig("broadcast", 3, 200.0, keys=2, depth=4),
     )
-    sim = Simulation(SimConfig(2, shards=2, router=True, duration_us=600 * MS, workloads=workloads))
-    assert sim.run().violations == []
-    first = sim.safety.shards[SHARD].stream
-    published = [op for op in sim.history if op.command == "PUBLISH" and op.number % 4 == 0 and op.ended_us]
-    are_copies = [pack([b"PUBLIsH", op.key.encode(), op.argument.encode()]) in first for op in published]
-    assert [op.is_relayed for op in published] == are_copies and set(are_copies) == {False, True}
+    config = SimConfig(2, shards=2, router=True, duration_us=600 * MS, workloads=workloads)
+    on_publication = RelayPositions.on_publication
+
+    def delayed(self, *args):
+        self._context.call_later(30 * MS, lambda: on_publication(self, *args))
+
+    monkeypatch.setattr(RelayPositions, "on_publication", delayed)
+    outcome = Simulation(config).run()
+    assert outcome.violations == [] and not any(op.may_be_given_up for op in outcome.history)
+    monkeypatch.setattr(Relay, "after_relay", lambda self, offset, callback: callback())
+    assert any("which had ended before" in one.text for one in Simulation(config).run().violations)
 
 
 # -- the cluster -------------------------------------------------------------------------------------------

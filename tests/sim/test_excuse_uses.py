@@ -235,9 +235,10 @@ DIRECTED_RUNS = {
     Excuse.EXPIRY_CLOCK_SKEW: lambda seed: run_seed(
         seed, scenario=load(SCENARIOS / "incident_clock_steps.toml")
     ),
-    Excuse.RELAYED_MESSAGE_LATE: directed(
-        *at("slow", 0, pick=0.3, lasts_ms=900, amount=0.2),
-        workloads=work("register", 1, 5.0) + work("broadcast", 3, 100.0, depth=4),
+    Excuse.MESSAGE_GIVEN_UP: directed(
+        *at("split", 100, pick=7.5 / 1_000_003, lasts_ms=4_500, amount=0.5),  # the first shard
+        workloads=work("register", 1, 5.0) + work("broadcast", 3, 30.0, depth=4),
+        duration_us=6 * SECOND,
         **SHARDED_ROUTER,
     ),
     Excuse.ABANDONED_WITHOUT_WAIT: directed(

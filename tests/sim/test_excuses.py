@@ -41,9 +41,8 @@ def test_every_excuse_is_used_by_a_check():
     [
         ("queue", "0-1 PUSH a = 1\n2-3 TAKE ?\n4-5 REST = [] final", {"pop_in_doubt": 1}),
         ("queue", "0-1 PUSH a = 1\n2-3 TAKE ?\n4-5 REST = [a] final", {}),
-        ("broadcast", f"0-9 LISTEN = [a c]\n{THREE_MESSAGES}", {"relayed_message_late": 1}),
+        ("broadcast", f"0-9 LISTEN = [a c]\n{THREE_MESSAGES}", {"message_given_up": 1}),
         ("message", f"0-9 LISTEN = [b]\n{THREE_MESSAGES}", {}),
-        ("broadcast", f"0-9 LISTEN = [b a c]\n{THREE_MESSAGES}", {"relayed_message_late": 1}),
         ("broadcast", f"0-9 LISTEN = [a b c]\n{THREE_MESSAGES}", {}),
     ],
 )

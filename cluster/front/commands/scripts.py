@@ -34,7 +34,7 @@ _DIGESTS_AT: Final = {
 }
 ABOUT_SCRIPTS: Final = frozenset({*_TEXT_AT, *_DIGESTS_AT})
 _FLAGS: Final = re.compile(rb"#![^\n]*\bflags=(\S*)")
-_PUBLISH: Final = re.compile(rb"publish", re.IGNORECASE)
+MENTIONS_PUBLISH: Final = re.compile(rb"publish", re.IGNORECASE)
 
 
 class _Known(NamedTuple):
@@ -101,7 +101,7 @@ class Scripts:
         if spec.name not in ("eval", "evalsha"):
             return False
         known = self._find(command.args[1].lower())
-        return bool(_PUBLISH.search(command.raw) or (known and known.mentions_publish))
+        return bool(MENTIONS_PUBLISH.search(command.raw) or (known and known.mentions_publish))
 
     def for_engine(self, command: Command, spec: CommandSpec, mark: int) -> tuple[bytes, Rewrite | None]:
         """Translate a client's script command, such as EVAL or SCRIPT EXISTS, for the engine.
@@ -201,7 +201,7 @@ class Scripts:
         )
         runs = lua.script_for_engine(edited, self._place)
         known = _Known(
-            _flags_of(text), digest_of(runs), edited != text, lacks_guard, bool(_PUBLISH.search(text))
+            _flags_of(text), digest_of(runs), edited != text, lacks_guard, bool(MENTIONS_PUBLISH.search(text))
         )
         return digest_of(text), runs, known
 

@@ -15,8 +15,9 @@ the engine, ROLE, the tap) is thus shared by all commands that arrived meanwhile
 """
 
 import re
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Sequence
+from functools import partial
 from itertools import takewhile
 from typing import Final, Protocol
 
@@ -114,6 +115,18 @@ class ScriptReply:
 
     def deliver(self, data: bytes, count: int) -> None:
         self.receiver.deliver(self.refusal or data, count)
+
+
+class Publisher:
+    """A reply recipient for a command that may publish a message (see `ClientLane.as_publisher`)."""
+
+    __slots__ = ("receiver",)
+
+    def __init__(self, receiver: Receiver) -> None:
+        self.receiver = receiver
+
+    def deliver(self, data: bytes, count: int) -> None:
+        self.receiver.deliver(data, count)
 
 
 class ShowsNoData:
@@ -281,6 +294,8 @@ class ClientLane:
         # A batch that was answered before its effects arrived
         self._early: tuple[list[_Reply], Offset] | None = None
         self._undelivered: deque[Offset] = deque()  # the start offset of each answered, undelivered batch
+        self._after_relay: Callable[[Offset, Callable[[], None]], None] | None = None
+        self._held: Counter[object] = Counter()  # for each client, its batches that wait for the relay
         self._splitter = ReplySplitter()
         self._large_replies = LargeReplies(self._splitter)
         self._is_paused = False
@@ -363,13 +378,21 @@ class ClientLane:
     @property
     def is_idle(self) -> bool:
         """Whether all replies have been delivered, so that closing the connection would lose nothing."""
-        return not (self.busy or self._replies or self._undelivered)
+        return not (self.busy or self._replies or self._undelivered or self._held)
 
     def began_at_or_after(self, offset: Offset) -> bool:
         """Return whether all pending commands certainly started at or after the replication offset `offset`.
         A command is pending until its reply is delivered to the client."""
         begin = self._undelivered[0] if self._undelivered else self._last_offset
-        return self._gate is not None and begin >= offset
+        return self._gate is not None and begin >= offset and not self._held
+
+    def as_publisher(
+        self, receiver: Receiver, after_relay: Callable[[Offset, Callable[[], None]], None]
+    ) -> Publisher:
+        """Wrap `receiver`, so that its reply passes `after_relay` behind the gate. Only the later replies of
+        the same client wait with it. `after_relay` must call its callbacks in order."""
+        self._after_relay = after_relay
+        return Publisher(receiver)
 
     def submit(self, receiver: Receiver, raw: bytes) -> None:
         """Queue one command, encoded as strict RESP. Its reply will be delivered to `receiver`."""
@@ -864,7 +887,7 @@ class ClientLane:
             replies = self._release_reads(gate, replies, offset)
         if replies and not self.closed:
             size = sum(len(data) for _, data, _ in replies)
-            gate.submit(offset, lambda: self._deliver_unless_closed(replies), size)
+            gate.submit(offset, lambda: self._deliver_unless_closed(replies, offset), size)
         else:
             self._undelivered.pop()
 
@@ -881,12 +904,38 @@ class ClientLane:
                 waiting.append(reply)
         return waiting
 
-    def _deliver_unless_closed(self, replies: list[_Reply]) -> None:
+    def _deliver_unless_closed(self, replies: list[_Reply], offset: Offset) -> None:
         # The sessions of a lost lane have already been answered. A batch in the gate must not answer them
         # again.
         if not self.closed:
-            _deliver(replies)
+            if self._after_relay is None:
+                _deliver(replies)
+            else:
+                self._deliver_or_hold(replies, partial(self._after_relay, offset))
             self._undelivered.popleft()
+
+    def _deliver_or_hold(self, replies: list[_Reply], hold: Callable[[Callable[[], None]], None]) -> None:
+        """Deliver `replies`, but pass the delivery to `hold` for each client that awaits the relay."""
+        held, others = dict[object, list[_Reply]](), []
+        for reply in replies:
+            receiver = reply[0].receiver if isinstance(reply[0], ScriptReply) else reply[0]
+            client = _owner_of(receiver)
+            if isinstance(receiver, Publisher) or client in held or client in self._held:
+                held.setdefault(client, []).append(reply)
+            else:
+                others.append(reply)
+        replies.clear()
+        self._held.update(held.keys())
+        _deliver(others)
+        for client, batch in held.items():
+            hold(partial(self._deliver_held, client, batch))
+
+    def _deliver_held(self, client: object, replies: list[_Reply]) -> None:
+        self._held[client] -= 1
+        if not self._held[client]:
+            del self._held[client]
+        if not self.closed:
+            _deliver(replies)
 
 
 class PushingLane(ClientLane):
@@ -942,6 +991,12 @@ def client_of(receiver: object) -> object:
     return receiver
 
 
+def _owner_of(receiver: object) -> object:
+    """Return `client_of(receiver)`, or the client for which a callback takes the reply."""
+    last = client_of(receiver)
+    return last.client if isinstance(last, ReplyTo) and last.client is not None else last
+
+
 def _shows_nothing(reply: _Reply) -> bool:
     receiver, data, _ = reply
     return isinstance(receiver, _Local | Queued | ShowsNoData) or _NOT_EXECUTED.fullmatch(data) is not None
@@ -956,8 +1011,7 @@ def _deliver(replies: list[_Reply]) -> None:
         try:
             receiver.deliver(data, count)
         except Exception as error:
-            last = client_of(receiver)
-            client = last.client if isinstance(last, ReplyTo) else last
+            client = _owner_of(receiver)
             if not isinstance(client, ErrorOwner):
                 raise
             client.on_internal_error(error)

@@ -28,6 +28,7 @@ from azimuth.cluster.front.native.core import (
     Kind,
     LostReplies,
     MemoryLimits,
+    NativeCommand,
     NativeRoute,
     NativeState,
     Policy,
@@ -35,6 +36,7 @@ from azimuth.cluster.front.native.core import (
     WantedLane,
 )
 from azimuth.cluster.front.native.io import NativeIo
+from azimuth.cluster.front.protocol.command_sets import SCRIPTS
 from azimuth.cluster.front.protocol.command_table import CommandTable
 from azimuth.cluster.front.protocol.resp import encode_command
 from azimuth.cluster.shard.routing.slots import bitmap_of, key_slot, ranges_of
@@ -202,6 +204,8 @@ class NativePath:
         self._scheduled = False
         self._boundary = 0
         self.policy = Policy()
+        self._may_publish: list[NativeCommand] = []  # PUBLISH and the scripts, as a single shard runs them
+        self._publishers = frozenset[str]()
         self._next_try_us = 0
         # A pending ReadIndex round, and the value of `NativeState.stamps` that it covers.
         self._round: tuple[int, int] | None = None
@@ -219,9 +223,26 @@ class NativePath:
     def learn(self, table: CommandTable, *, runs_scripts: bool = True) -> None:
         """Copy the engine's command table to C. Without `runs_scripts`, C leaves clients' scripts to Python,
         which can delimit their replies (reply_frames.py)."""
+        self._may_publish = []
         for command in native_commands(table):
             is_left = command.name in SCRIPTED and not runs_scripts
-            self.core.learn(command._replace(kind=Kind.PYTHON) if is_left else command)
+            learnt = command._replace(kind=Kind.PYTHON) if is_left else command
+            self.core.learn(learnt)
+            if command.name == "publish" or command.name in SCRIPTS:
+                self._may_publish.append(learnt)
+        publishers, self._publishers = self._publishers, frozenset()
+        self.leave_publishers(publishers)
+
+    def leave_publishers(self, names: frozenset[str]) -> None:
+        """Leave the commands with `names` to Python. If there are any, also leave the scripts that have the
+        argument PUBLISH (node/messages/publishers.py)."""
+        if names == self._publishers:
+            return
+        self._publishers = names
+        for command in self._may_publish:
+            kind = Kind.PYTHON if command.name in names else command.kind
+            options = (*command.python_options, b"publish") if names else command.python_options
+            self.core.learn(command._replace(kind=kind, python_options=options))
 
     def reset(self, offset: Offset) -> None:
         """Reset the native path after the engine was promoted to primary. `offset` is the replication offset

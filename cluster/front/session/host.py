@@ -155,6 +155,17 @@ class CrossShard(Protocol):
         unless the engine is lost."""
         ...
 
+    def publisher_receiver(
+        self,
+        receiver: Receiver,
+        lane: ClientLane,
+        commands: Sequence[tuple[Command, CommandSpec]],
+        scripts: Scripts,
+    ) -> Receiver:
+        """Wrap the recipient of the reply to `commands`, which a primary is about to submit on `lane`. If
+        they may publish, the reply then waits until the other shards have their messages."""
+        ...
+
     def script_receiver(self, receiver: Receiver, client: Client | None = None) -> Receiver:
         """Wrap the recipient of a Lua script's reply, so that the script's writes are tracked. The node uses
         this to detect scripts that write to other shards' keys. Also used for a transaction that contains a

@@ -173,12 +173,12 @@ class Sender:
         if self._client.farewell and spec.name in SCRIPTED and self._host.cluster_enabled:
             rewrite = partial(_without_refusal, rewrite or bytes)
         if command_id is None or self._omits_record(spec):
-            receiver = self._receiver(command, spec, rewrite)
+            receiver = self._receiver(lane, command, spec, rewrite)
         else:
             completion = Completion(self._client, command_id, rewrite or bytes, may_block=_may_block(spec))
             completion.is_script = spec.name in command_sets.SCRIPTS
             completion.writes = spec.is_write
-            receiver = self._with_script_tracking(completion, spec)
+            receiver = self._with_tracking(completion, lane, command, spec)
             assert lane.completions is not None, "a bound connection ends with its primary"
             lane.completions.add(receiver, completion)
         self._submit(lane, receiver, spec, raw)
@@ -194,7 +194,9 @@ class Sender:
         caching = self._tracking.consume_caching(spec.name)
         lane.submit_block(receiver, caching + raw, skipped=bool(caching))
 
-    def _receiver(self, command: Command, spec: CommandSpec, rewrite: Rewrite | None) -> Receiver:
+    def _receiver(
+        self, lane: ClientLane, command: Command, spec: CommandSpec, rewrite: Rewrite | None
+    ) -> Receiver:
         """Return the receiver for the local engine's reply to `command`."""
         if spec.full_name in command_sets.NOTED:
             return Rewritten(self._client, partial(self._lanes.record_setting, command, spec))
@@ -203,9 +205,15 @@ class Sender:
         if spec.full_name == "function|stats":
             return ShowsNoData(self._client)
         receiver = self._client if rewrite is None else Rewritten(self._client, rewrite)
-        return self._with_script_tracking(receiver, spec)
+        return self._with_tracking(receiver, lane, command, spec)
 
-    def _with_script_tracking(self, receiver: Receiver, spec: CommandSpec) -> Receiver:
+    def _with_tracking(
+        self, receiver: Receiver, lane: ClientLane, command: Command, spec: CommandSpec
+    ) -> Receiver:
+        """Wrap `receiver` if the node must follow the command's messages or a script's writes."""
+        if spec.name == "publish" or spec.name in command_sets.SCRIPTS:
+            cross_shard, scripts = engine_of(self._host).cross_shard, self._host.server_state.scripts
+            receiver = cross_shard.publisher_receiver(receiver, lane, [(command, spec)], scripts)
         if spec.name not in command_sets.CHANGES_ANY:
             return receiver
         return engine_of(self._host).cross_shard.script_receiver(receiver, self._client)

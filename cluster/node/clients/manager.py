@@ -951,6 +951,8 @@ class Clients(Part):
 
     def _learn_native_script(self, script: NativeScript) -> None:
         """Let the native path run a script from now on. Only a cached script survives a failover."""
+        if script.mentions_publish and self.cross_shard.publishers.commands:
+            return
         if self.native_path is not None and self._context.script_cache.find(script.client_digest) is not None:
             self.native_path.core.learn_script(script)
 
@@ -1007,6 +1009,7 @@ class Clients(Part):
         if any(a is not b for a, b in zip_longest(rules, self._native_slot_inputs)):
             self._native_slot_inputs = rules
             native_path.own(self.shard_map.slots_of(context.shard.id), held | throttled)
+        native_path.leave_publishers(self.cross_shard.publishers.commands)
         native_path.set_policy(self.native_policy())
 
     def _native_route(self) -> NativeRoute | None:

@@ -25,7 +25,7 @@ from azimuth.cluster.shard.routing.members import shard_of
 from azimuth.cluster.types import NodeId, Offset
 
 TIMEOUT_US: Final = 2_000_000  # for a primary's answer to its replica, plus some round trips
-GATHER_US: Final = 20_000  # how long confirmations are gathered into one message
+COMMIT_US: Final = 500_000  # for the primary's own commit, before it relays a message
 
 
 class _Unanswered(NamedTuple):
@@ -47,11 +47,16 @@ class Confirmations(Part):
         self._send = send
         self._service = service
         self.relay = Relay(context, send)
-        self.positions = RelayPositions(context, execute, self._confirm)
+        self.positions = RelayPositions(context, execute, self._confirm, self.relay)
         self._number = context.host.now_us()  # the last one used, above those of an earlier process
         self._unanswered: dict[int, _Unanswered] = {}  # as a replica; by number, oldest first
         self._to_confirm: dict[NodeId, list[int]] = {}
         self._reports: dict[NodeId, tuple[int, bool]] = {}  # the last number, and whether it is committed
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether a planned failover must wait, because publishers or accepted messages are waiting."""
+        return self.relay.has_waiting or self.positions.has_gathered
 
     # -- a replica and its primary -------------------------------------------------------------------------
 
@@ -60,6 +65,8 @@ class Confirmations(Part):
         None if the primary has committed the message, and otherwise the error for the client."""
         self._number += 1
         wait_us = TIMEOUT_US + 4 * self._context.settings.raft.round_trip_us
+        if len(self._context.topology.shards) > 1:  # the primary may wait for a shard that is down
+            wait_us = max(wait_us, self.relay.timeout_us + COMMIT_US)
         self._unanswered[self._number] = _Unanswered(self._context.host.now_us() + wait_us, on_done)
         return self._number
 
@@ -98,7 +105,7 @@ class Confirmations(Part):
     def _confirm(self, sender: NodeId, number: int) -> None:
         """Confirm a message or report that this shard has committed."""
         if not self._to_confirm:
-            self._context.host.call_later(GATHER_US, self._send_confirmations)
+            self._context.host.call_soon(self._send_confirmations)
         self._to_confirm.setdefault(sender, []).append(number)
 
     def _send_confirmations(self) -> None:

@@ -7,12 +7,14 @@ A message's number is its offset in this shard's effect stream, so it is the sam
 2. A primary tells its shard's members the offset up to which all messages are confirmed. Every member keeps
    the entries with later messages, and sends them again if it becomes the primary.
 3. If a shard confirms nothing for too long, its messages are given up. Their loss is reported to that shard
-   before it gets a further message, and it disconnects its subscribers.
+   before it gets a further message, and it disconnects its subscribers. Until it confirms the report, later
+   messages are given up at once, and a second report covers those.
 4. A new primary also reports a loss if it no longer has the entries after that offset, for example because
    all members have restarted. If only a snapshot may have had such a message, the loss is `suspected`.
+5. A publisher's reply waits until its messages are confirmed or given up (publishers.py).
 
-The native path commits messages faster than Python can send them. Sent all at once, they would delay the
-heartbeats and overflow the queue of a peer connection, so each turn of the event loop sends only some.
+A script can commit messages faster than they can be sent. Sent all at once, they would delay the heartbeats
+and overflow the queue of a peer connection, so each turn of the event loop sends only some.
 """
 
 from collections import defaultdict, deque
@@ -68,6 +70,8 @@ class _Route:
     resent_us: int = 0
     report: int = 0  # the number of the report of a loss, or 0
     is_loss_certain: bool = False
+    is_down: bool = False  # the report is of a timeout, so later messages are given up at once
+    has_unreported_loss: bool = False  # of such a message
 
 
 class Relay(Part):
@@ -91,6 +95,17 @@ class Relay(Part):
         self._last_number = 0
         self._inherited_end = Offset(0)  # an earlier primary may have sent the messages up to here
         self._asks_until_us: int | None = None  # set while it waits for the members' offset
+        self._waiting: deque[tuple[Offset, Callable[[], None]]] = deque()  # the replies of publishers
+
+    @property
+    def timeout_us(self) -> int:
+        """The time without a confirmation after which a shard's messages are given up."""
+        return TIMEOUT_US + 4000 * self._context.settings.raft.election_timeout_max_ms
+
+    @property
+    def has_waiting(self) -> bool:
+        """Whether the reply of a publisher is waiting."""
+        return bool(self._waiting)
 
     @property
     def is_full(self) -> bool:
@@ -176,10 +191,25 @@ class Relay(Part):
         self._is_primary, self._asks_until_us = False, None
         self._unrouted.clear()
         self._routes.clear()
+        self._waiting.clear()
 
     def on_topology(self) -> None:
         for shard in self._routes.keys() - set(self._other_shards()):
             del self._routes[shard]
+            self._schedule()
+
+    def after_relay(self, offset: Offset, callback: Callable[[], None]) -> None:
+        """Call `callback` when the messages before the committed `offset` are confirmed or given up, and the
+        earlier callbacks were called. It is not called if this node stops being the primary first."""
+        if self._waiting or not self._is_relayed(offset):
+            self._waiting.append((offset, callback))
+        else:
+            callback()
+
+    def _is_relayed(self, offset: Offset) -> bool:
+        if self._unrouted and decode_header(self._unrouted[0].payload)[0] < offset:
+            return False
+        return all(next(iter(one.unconfirmed), offset + 1) > offset for one in self._routes.values())
 
     def _other_shards(self) -> list[ShardId]:
         return [shard.id for shard in self._context.topology.shards if shard.id != self._context.shard.id]
@@ -201,11 +231,11 @@ class Relay(Part):
             for shard in self._other_shards() if self._forgotten_end > self._checked else ():
                 self._report_loss(self._routes[shard], is_certain=self._forgotten_end > self._snapshot_end)
             self._schedule()
-        timeout_us = TIMEOUT_US + 4000 * self._context.settings.raft.election_timeout_max_ms
         for shard, route in list(self._routes.items()):
-            is_overdue = now_us - route.progress_us >= timeout_us or route.size > UNCONFIRMED_BYTES_MAX
+            is_overdue = now_us - route.progress_us >= self.timeout_us or route.size > UNCONFIRMED_BYTES_MAX
             if route.unconfirmed and is_overdue:
                 self._report_loss(route, is_certain=True)
+                route.is_down = True
             if not (route.unconfirmed or route.report):
                 del self._routes[shard]
             elif route.target != self._target(shard) or (
@@ -217,6 +247,8 @@ class Relay(Part):
         self._report_number += 1
         route.report, route.is_loss_certain = self._report_number, route.is_loss_certain or is_certain
         route.unconfirmed, route.unsent, route.size, route.target = {}, deque(), 0, None
+        route.is_down = route.has_unreported_loss = False
+        self._schedule()
 
     def _target(self, shard: ShardId) -> tuple[NodeId | None, Term]:
         return self._context.primary_of(shard), self._context.shard_map.term(shard)
@@ -230,7 +262,7 @@ class Relay(Part):
                 route.unsent = deque(route.unconfirmed.values())
             self._schedule()
         elif not (is_ordered or shard == self._first_shard):
-            route.report = 0
+            route.report, route.is_down, route.has_unreported_loss = 0, False, False
         else:
             body = b"%b %d" % (b"lost" if route.is_loss_certain else b"suspected", route.report)
             for node in context.topology.shard(shard).nodes:  # replicas see only a certain loss in their log
@@ -255,13 +287,15 @@ class Relay(Part):
             return
         oldest = next(iter(route.unconfirmed), None)
         for number in numbers:
-            if number == route.report:
-                route.report, route.is_loss_certain, oldest = 0, False, None
-                self._schedule()
+            if number == route.report and route.has_unreported_loss:
+                self._report_loss(route, is_certain=True)
+            elif number == route.report:
+                route.report, route.is_loss_certain, route.is_down, oldest = 0, False, False, None
             elif (message := route.unconfirmed.pop(number, None)) is not None:
                 route.size -= message.size
         if oldest not in route.unconfirmed:
             route.progress_us = self._context.host.now_us()
+            self._schedule()
 
     def _schedule(self) -> None:
         if not self._is_scheduled:
@@ -274,8 +308,12 @@ class Relay(Part):
 
     def _send_some(self) -> None:
         self._is_scheduled = False
-        if self._asks_until_us is not None:
-            return
+        if self._asks_until_us is None:
+            self._send_unsent()
+        while self._waiting and self._is_relayed(self._waiting[0][0]):
+            self._waiting.popleft()[1]()
+
+    def _send_unsent(self) -> None:
         shards = self._other_shards()
         count_max, count = 1 + SENDS_PER_TURN_MAX // max(len(shards), 1), 0
         while self._unrouted and count < count_max:
@@ -297,6 +335,9 @@ class Relay(Part):
         size = sum(one.size for one in messages)
         for shard in shards:
             route = self._routes[shard]
+            if route.is_down:
+                route.has_unreported_loss |= bool(messages)
+                continue
             if not (route.unconfirmed or route.report):
                 route.target, route.progress_us = self._target(shard), self._context.host.now_us()
             elif not route.unconfirmed:

@@ -5,7 +5,8 @@ numbers in front of each group of copies, so every member knows the positions, e
 
 A message is left unconfirmed if it cannot be judged. Its sender then reports a loss. That happens if the
 position may be hidden in a snapshot, if the engine has failed a copy, and if the sender's numbers have gone
-back because it has lost its data.
+back because it has lost its data. A message is also refused if an earlier primary may have given it up,
+because later messages of other shards may then be ahead of it.
 """
 
 from collections import OrderedDict, deque
@@ -15,6 +16,7 @@ from typing import Final
 
 from azimuth.cluster.front.protocol.resp import strict_integer
 from azimuth.cluster.node.context import NodeContext
+from azimuth.cluster.node.messages.relay import Relay
 from azimuth.cluster.node.messages.service import Execute
 from azimuth.cluster.node.part import Part
 from azimuth.cluster.raft.messages import Entry, EntryKind
@@ -33,11 +35,12 @@ class RelayPositions(Part):
     """The receiving side of the relay on one node."""
 
     def __init__(
-        self, context: NodeContext, execute: Execute, confirm: Callable[[NodeId, int], None]
+        self, context: NodeContext, execute: Execute, confirm: Callable[[NodeId, int], None], relay: Relay
     ) -> None:
         self._context = context
         self._execute = execute
         self._confirm = confirm
+        self._relay = relay
         self._committed: dict[ShardId, int] = {}
         self._marked: deque[tuple[ShardId, int]] = deque()  # the copies that the last mark announces
         self._marked_term = 0
@@ -49,6 +52,16 @@ class RelayPositions(Part):
         self._blocked: set[ShardId] = set()  # until they report a loss
         self._early: OrderedDict[tuple[NodeId, int], Publication] = OrderedDict()  # by their `previous`
         self._gathered: dict[NodeId, list[Publication]] = {}
+
+    @property
+    def has_gathered(self) -> bool:
+        """Whether accepted messages are about to be sent to the engine."""
+        return bool(self._gathered)
+
+    @property
+    def _may_execute(self) -> bool:
+        raft = self._context.raft
+        return self._context.is_primary and raft.is_leader and raft.transferring_to is None
 
     def on_start(self) -> None:
         context = self._context
@@ -110,6 +123,8 @@ class RelayPositions(Part):
         """Publish a message of another shard's primary if it is the next one, and confirm a duplicate."""
         context = self._context
         term, engine = context.served_term(), context.replica.engine
+        if self._relay.has_waiting and self._may_execute:
+            term = context.raft.term  # otherwise two planned failovers would wait for each other
         if term is None or engine is None or engine.busy_reply:
             return
         if not publication.is_ordered:
@@ -140,6 +155,8 @@ class RelayPositions(Part):
             if len(self._early) > EARLY_MAX:
                 self._early.popitem(last=False)
             return False
+        if publication.age_us >= self._relay.timeout_us:
+            return False
         if position is None and self._may_be_hidden(publication):
             return False
         self.maybe_record_as_new(sender, publication)
@@ -154,7 +171,7 @@ class RelayPositions(Part):
 
     def _publish_gathered(self) -> None:
         gathered, self._gathered = self._gathered, {}
-        if self._context.served_term() is None:  # a planned failover has begun
+        if not self._may_execute:
             self._blocked.update(map(shard_of, gathered))
             return
         for sender, publications in gathered.items():

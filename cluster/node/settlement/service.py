@@ -7,6 +7,8 @@ An answer is final, because the lost connection can have no further effect:
    pipelined opening has not arrived yet is refused later, because `opening_epoch` has changed.
 2. A ROLE command passes the reply gate. All effects so far are then committed, and this node still leads.
 3. Only then is the log searched.
+
+A reply from the log may be that of a publisher, so it waits for the relay (node/messages/publishers.py).
 """
 
 from collections.abc import Callable, Iterator
@@ -21,6 +23,7 @@ from azimuth.cluster.front.settlement.binding import Binding
 from azimuth.cluster.front.settlement.protocol import Bound, Query, encode_outcomes, parse_key
 from azimuth.cluster.node.clients.lanes import Lanes
 from azimuth.cluster.node.context import NodeContext
+from azimuth.cluster.node.messages.relay import Relay
 from azimuth.cluster.node.part import Part
 from azimuth.cluster.node.settlement.record_search import RecordCache, RecordSearch
 
@@ -34,11 +37,12 @@ OnReply = Callable[[bytes], None]
 
 
 class SettlementService(Part):
-    def __init__(self, context: NodeContext, lanes: Lanes, commands: NumberedCommands) -> None:
+    def __init__(self, context: NodeContext, lanes: Lanes, commands: NumberedCommands, relay: Relay) -> None:
         self.opening_epoch = 0  # a pipelined opening must name it (front/forwarding/opening.py)
         self._context = context
         self._lanes = lanes
         self._commands = commands
+        self._relay = relay
         self._bound: dict[bytes, Session] = {}  # by key
         self._cache = RecordCache()
         self._queried_us = 0
@@ -124,7 +128,16 @@ class SettlementService(Part):
         for _ in steps:
             self._later(0, partial(self._search, search, steps, on_done))
             return
-        on_done(encode_outcomes(search.outcomes))
+        outcomes, tenure = search.outcomes, self._tenure
+
+        def answer() -> None:
+            if tenure == self._tenure:
+                on_done(encode_outcomes(outcomes))
+
+        if any(isinstance(outcome, bytes) for outcome in outcomes):
+            self._relay.after_relay(self._context.replica.stream.offset, answer)
+        else:
+            answer()
 
     def on_lanes_lost(self) -> None:
         self._tenure += 1

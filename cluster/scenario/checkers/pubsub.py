@@ -6,16 +6,16 @@ There are three checks for every subscriber:
 
 1. No subscriber receives a message that was never published, failed, or was published only later.
 2. No subscriber receives a message twice.
-3. Messages published one after the other are received in that order, and without a gap. A history cannot
-   show this for broadcasts, because messages published in different shards take different paths.
+3. Messages published one after the other are received in that order, and without a gap. A broadcast may
+   be missing if its relay to a shard was given up.
 
 For a subscriber behind a forwarder there are two more checks. They concern acknowledged messages that were
 published after its subscription was confirmed:
 
 4. It receives each of them that was acknowledged before it unsubscribed, or before a message that it has
    received was published. They arrive in order.
-5. A message that is relayed from another shard may be late. But if the subscriber is still connected at the
-   end of the run, it has received those too.
+5. A message whose relay was given up disconnects the subscriber only later. But if the subscriber is still
+   connected at the end of the run, it has received those too.
 
 A message whose publication is in doubt may be received. Cost: O(n log n) for each subscriber.
 """
@@ -38,15 +38,15 @@ from azimuth.cluster.scenario.workloads.history import (
 
 def check_message(key: str, ops: Sequence[Op], marks: Counter[str] | None = None) -> list[Violation]:
     """Return all violations on one sharded channel."""
-    return _check(ops, Findings(key, marks), ordered=True)
+    return _check(ops, Findings(key, marks), is_relayed=False)
 
 
 def check_broadcast(key: str, ops: Sequence[Op], marks: Counter[str] | None = None) -> list[Violation]:
     """Return all violations on one cluster-wide channel."""
-    return _check(ops, Findings(key, marks), ordered=False)
+    return _check(ops, Findings(key, marks), is_relayed=True)
 
 
-def _check(ops: Sequence[Op], findings: Findings, *, ordered: bool) -> list[Violation]:
+def _check(ops: Sequence[Op], findings: Findings, *, is_relayed: bool) -> list[Violation]:
     published = writes_of(ops, "PUBLISH", findings)
     for op in ops:
         if op.command not in ("PUBLISH", "LISTEN"):
@@ -55,11 +55,11 @@ def _check(ops: Sequence[Op], findings: Findings, *, ordered: bool) -> list[Viol
             if not is_count(op.reply, 0):
                 findings.invalid_reply(op)
         elif op.result is Result.OK:
-            _check_received(op, published, findings, ordered)
+            _check_received(op, published, findings, is_relayed)
     return findings.violations
 
 
-def _check_received(op: Op, published: dict[str, Op], findings: Findings, ordered: bool) -> None:
+def _check_received(op: Op, published: dict[str, Op], findings: Findings, is_relayed: bool) -> None:
     received = elements(op.reply)
     if received is None:
         findings.invalid_reply(op)
@@ -80,13 +80,7 @@ def _check_received(op: Op, published: dict[str, Op], findings: Findings, ordere
             findings.add(DOUBLE_APPLY, text, source, op)
             continue
         known[value] = source
-        is_ordered = ordered or (op.subscribed_us is not None and not source.is_relayed)
-        is_late = latest is not None and source.result is Result.OK and source.ended_us < latest.began_us
-        if (
-            latest is not None
-            and is_late
-            and not Excuse.RELAYED_MESSAGE_LATE.use_if(not is_ordered, findings.marks)
-        ):
+        if latest is not None and source.result is Result.OK and source.ended_us < latest.began_us:
             text = (
                 f"#{op.number} heard {shown(latest.argument)} of #{latest.number} before {shown(value)} of "
                 f"#{source.number}, which had ended before"
@@ -102,7 +96,8 @@ def _check_received(op: Op, published: dict[str, Op], findings: Findings, ordere
         first_us = min((source.ended_us for source in known.values()), default=latest_us)
         for source in missed:
             is_in_gap = first_us < source.began_us and source.ended_us < latest_us
-            if is_in_gap and not Excuse.RELAYED_MESSAGE_LATE.use_if(not ordered, findings.marks):
+            may_be_given_up = is_relayed and source.may_be_given_up is not False
+            if is_in_gap and not Excuse.MESSAGE_GIVEN_UP.use_if(may_be_given_up, findings.marks):
                 _report_missed(op, source, findings)
         return
     due_until_us = max(op.unsubscribed_us or 0, latest_us)
@@ -112,11 +107,11 @@ def _check_received(op: Op, published: dict[str, Op], findings: Findings, ordere
 
 
 def _report_missed(op: Op, source: Op, findings: Findings) -> None:
-    """Report that the subscriber `op` has missed the message of `source`, unless that message is relayed and
-    has an excuse."""
+    """Report that the subscriber `op` has missed the message of `source`, unless its relay may have been
+    given up."""
     is_at_end = op.final and op.unsubscribed_us is not None
-    if source.is_relayed and not is_at_end:
-        Excuse.RELAYED_MESSAGE_LATE.count(findings.marks)
+    if source.may_be_given_up and not is_at_end:
+        Excuse.MESSAGE_GIVEN_UP.count(findings.marks)
     else:
         text = f"#{op.number} stayed connected, but missed {shown(source.argument)} of #{source.number}"
         findings.add(LOST_WRITE, text, source, op)

@@ -75,7 +75,7 @@ class Op:
     result: Result = Result.DOUBT
     reply: object = None
     final: bool = False  # a read after all faults have ended; a write missing from it is lost
-    is_relayed: bool = False  # a PUBLISH that may reach its subscribers' shard from another node
+    may_be_given_up: bool | None = None  # the relay of a PUBLISH to some shard; None if that is unknown
 
     subscribed_us: int | None = None  # when a forwarder confirmed the subscription of a LISTEN
     unsubscribed_us: int | None = None  # when that LISTEN began to unsubscribe, if this was confirmed too

@@ -3,6 +3,7 @@
 docs/reference/messages.md has two causes, and each occurrence justifies one report by the same process:
 
 1. The process has relayed a message, and has received no confirmation from that shard within two seconds.
+   A second report covers the later messages, which it has given up at once.
 2. It has become the primary of a shard that already had data.
 
 The check reads the committed entries and the messages between the nodes.
@@ -42,6 +43,9 @@ class _Sender:
     promotions: int = 0
     reports: int = 0  # the justified ones
 
+    def count_overdue(self, now_us: int) -> int:
+        return sum(now_us - since_us >= CONFIRMATION_US for since_us in self.unconfirmed.values())
+
 
 class LossReports:
     """The causes for which each process may report a loss, and the justified reports that have arrived."""
@@ -64,6 +68,16 @@ class LossReports:
         for sender in self._senders_of(process):
             sender.promotions += 1
 
+    def may_be_given_up(self, message: tuple[bytes, bytes]) -> bool:
+        """Return whether a shard has not confirmed the acknowledged `message`, and a process has reported a
+        loss to that shard or has a cause to do so as the primary."""
+        shards = {shard for (_, shard), sender in self._senders.items() if message in sender.unconfirmed}
+        return any(
+            sender.reports or (_serves(process) and sender.count_overdue(process.now_us()))
+            for (process, shard), sender in self._senders.items()
+            if shard in shards
+        )
+
     def _senders_of(self, process: SimProcess) -> list[_Sender]:
         assert isinstance(process.node, AzimuthNode)
         shards = (shard.id for shard in process.node.inner.topology.shards)
@@ -76,13 +90,8 @@ class LossReports:
         sender, now_us = self._senders[process, shard_of(to)], process.now_us()
         if isinstance(message, Gossip):
             for number in _numbers(message, *_REPORTS):
-                overdue = sum(
-                    now_us - since_us >= CONFIRMATION_US for since_us in sender.unconfirmed.values()
-                )
-                if (
-                    process.id,
-                    number,
-                ) not in self._justified and sender.reports < overdue + sender.promotions:
+                causes = min(2 * sender.count_overdue(now_us), len(sender.unconfirmed)) + sender.promotions
+                if (process.id, number) not in self._justified and sender.reports < causes:
                     self._justified.add((process.id, number))
                     sender.reports += 1
         elif not (message.is_from_replica or message.number in sender.messages):
@@ -103,6 +112,12 @@ class LossReports:
             self.received.append(
                 ReceivedReport(process.node, process.spec.shard, process.sim.world.now, offset)
             )
+
+
+def _serves(process: SimProcess) -> bool:
+    return (
+        process.machine.process is process and isinstance(process.node, AzimuthNode) and process.node.serves
+    )
 
 
 def _numbers(gossip: Gossip, *words: bytes) -> Iterator[int]:

@@ -232,6 +232,9 @@ class AsyncFront:
         self, session: Client, words: list[bytes], on_done: Callable[[bytes], None]
     ) -> None: ...
     def ping_engine(self, session: Client, words: list[bytes], on_done: Callable[[bytes], None]) -> None: ...
+    def publisher_receiver(self, receiver: Receiver, *unused: object) -> Receiver:
+        return receiver
+
     def script_receiver(self, receiver: Receiver, client: Client | None = None) -> Receiver:
         return receiver
 

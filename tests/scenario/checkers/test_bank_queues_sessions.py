@@ -88,12 +88,12 @@ GOOD: dict[str, tuple[str, str]] = {
         1-9 PUBLISH a = 2
         1-9 PUBLISH b = 2""",
     ),
-    "a broadcast takes different ways": (
+    "concurrent broadcasts take different ways": (
         "broadcast",
         """
         0-9 LISTEN = [b a]
-        1-2 PUBLISH a = 1
-        3-4 PUBLISH b = 1""",
+        1-3 PUBLISH a = 1
+        2-4 PUBLISH b = 1""",
     ),
 }
 BAD: dict[str, tuple[str, str, Found]] = {
@@ -264,5 +264,18 @@ def test_subscriber_behind_a_forwarder_gets_each_message_or_is_closed(heard, fie
     )
     for name, value in {"subscribed_us": 1, **fields}.items():
         setattr(history[0], name, value)
-    history[3].is_relayed = True
+    history[3].may_be_given_up = True
     assert findings(history) == expected
+
+
+@pytest.mark.parametrize(
+    ("heard", "may_be_given_up", "expected"),
+    [("b a c", True, [ORDER]), ("a c", False, [LOST_WRITE]), ("a c", True, [])],
+)
+def test_broadcast_keeps_its_order_and_is_missed_only_if_given_up(heard, may_be_given_up, expected) -> None:
+    history = story(
+        "broadcast", f"0-9 LISTEN = [{heard}]\n2-3 PUBLISH a = 1\n4-5 PUBLISH b = 1\n6-7 PUBLISH c = 1"
+    )
+    for op in history[1:]:
+        op.may_be_given_up = may_be_given_up
+    assert [kind for kind, _ in findings(history)] == expected
