@@ -18,7 +18,8 @@ effects of the command. So an entry may end only at a *cut*: an offset that no n
    as blocked. If the engine has died, its effects therefore never reach the log, and it can be sent again.
 
 A record is the connection's key, the command's number, and the reply's size or a `Marker`, followed by the
-reply. cluster/native/c/ledger.c is the C counterpart.
+reply. Records that exceed one RECORD entry fill several, and all but the last begin with `CONTINUED`.
+cluster/native/c/ledger.c is the C counterpart.
 """
 
 import struct
@@ -35,8 +36,11 @@ TAG: Final = "completions"  # of the RECORD entries
 SESSION_KEY_BYTES: Final = 16
 RECORDED_REPLY_BYTES_MAX: Final = 512 << 10  # a larger reply to a read is not recorded, as it can run again
 UNLOGGED_BYTES_MAX: Final = 8 << 20  # neither is a reply to a read while this much waits for the next entry
-# The only limit for the replies to writes. A popped element is in no other place than its reply.
-UNLOGGED_WRITE_BYTES_MAX: Final = 16 << 20
+# The replies to writes are all recorded, because a popped element is in no other place than its reply.
+WRITE_REPLY_BYTES_MAX: Final = 70 << 20  # unless one does not fit into an entry (batcher.py)
+UNLOGGED_WRITE_BYTES_MAX: Final = 16 << 20  # or its connection has ended, so that no budget counts it
+PART_BYTES_TARGET: Final = 16 << 20  # of one RECORD entry
+SPLIT_VERSION: Final = 8  # the first that reads `CONTINUED`
 SHORT_REPLY_BYTES: Final = 256  # a reply of at most this size is always recorded
 REPLY_LOST: Final = Executed("The command ran, but its reply was too large to keep. Do not repeat it").resp()
 _HEAD: Final = struct.Struct("<16sQi")
@@ -65,8 +69,8 @@ class CommandId(NamedTuple):
 
 
 def recordable_bytes(waiting_bytes: int, writes: bool) -> int:
-    """Return the size of the largest reply that is recorded while `waiting_bytes` of others wait. `writes` is
-    whether its command may write."""
+    """Return the size of the largest reply that is kept for its record while `waiting_bytes` of others wait,
+    even if its connection has ended. `writes` is whether its command may write."""
     for_read = min(RECORDED_REPLY_BYTES_MAX, UNLOGGED_BYTES_MAX - waiting_bytes)
     return max(SHORT_REPLY_BYTES, UNLOGGED_WRITE_BYTES_MAX - waiting_bytes if writes else for_read)
 
@@ -81,6 +85,30 @@ def encode_record(command: CommandId, outcome: bytes | Marker) -> bytes:
     if isinstance(outcome, Marker):
         return _HEAD.pack(*command, outcome)
     return _HEAD.pack(*command, len(outcome)) + outcome
+
+
+CONTINUED: Final = encode_record(CommandId(bytes(SESSION_KEY_BYTES), 0), Marker.WAITING)
+
+
+def split_records(body: bytes, *, may_split: bool) -> Iterator[bytes]:
+    """Yield the bodies of the RECORD entries for a sequence of records. Without `may_split` there is only
+    one, and the replies that do not fit are shortened."""
+    if len(body) <= PART_BYTES_TARGET:
+        yield body
+        return
+    part, size = list[bytes](), 0
+    for command, outcome in decode_records(body):
+        bytes_max = WRITE_REPLY_BYTES_MAX if may_split else recordable_bytes(size, writes=True)
+        if isinstance(outcome, bytes) and len(outcome) > bytes_max:
+            record = encode_record(command, shortened_reply(outcome))
+        else:
+            record = encode_record(command, outcome)
+        if may_split and part and size + len(record) > PART_BYTES_TARGET:
+            yield b"".join([CONTINUED, *part])
+            part, size = [], 0
+        part.append(record)
+        size += len(record)
+    yield b"".join(part)
 
 
 def decode_records(body: bytes) -> Iterator[tuple[CommandId, bytes | Marker]]:
@@ -113,6 +141,8 @@ class Ledger(Protocol):
     def has_running(self) -> bool: ...
     @property
     def hold(self) -> Hold: ...
+    @property
+    def needs_python_log(self) -> bool: ...
     def set_hold(self, hold: Hold, /) -> None: ...
     def may_span(self, offset: Offset, /) -> bool: ...
     def reset(self, offset: Offset, /) -> None: ...
@@ -142,6 +172,8 @@ class _Record(NamedTuple):
 
 class PythonLedger:
     """The ledger of a node without a native path."""
+
+    needs_python_log = False  # whether C must not propose the next entries, because it lacks their replies
 
     def __init__(self) -> None:
         self.cut = Offset(0)  # the newest offset at which an entry may end
@@ -221,7 +253,7 @@ class PythonLedger:
             self._lost.append(command)
             self._blocked += 1
         elif outcome is not None:
-            if len(outcome) > recordable_bytes(self.unlogged_bytes, writes):
+            if not writes and len(outcome) > recordable_bytes(self.unlogged_bytes, writes=False):
                 outcome = shortened_reply(outcome)
             self._add(_Record(command, self.cut, end, encode_record(command, outcome)))
         self._running -= 1

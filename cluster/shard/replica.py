@@ -51,7 +51,7 @@ from azimuth.cluster.shard.envelope import Envelope
 from azimuth.cluster.shard.expiry_cleanup import ExpiryCleanup
 from azimuth.cluster.shard.gate import ReplyGate
 from azimuth.cluster.shard.leader_transfer import RETRY_US, LeaderTransfer
-from azimuth.cluster.shard.ledger import TAG, Hold, Ledger, PythonLedger
+from azimuth.cluster.shard.ledger import TAG, Hold, Ledger, PythonLedger, split_records
 from azimuth.cluster.shard.pipelining import Pipelining
 from azimuth.cluster.shard.replica_host import TRANSITIONS, ReplicaHost, Serving
 from azimuth.cluster.shard.snapshot.manifest import DATA_SUFFIX, Snapshot
@@ -108,6 +108,7 @@ class ShardReplica:
         has_databases: bool = False,
         ledger: Ledger | None = None,
         on_cut_wanted: Callable[[], None] = lambda: None,
+        may_split_records: Callable[[], bool] = lambda: True,
         backlog_bytes_max: int = BACKLOG_BYTES_MAX,
         entry_bytes_max: Callable[[], int] = lambda: ENTRY_BYTES_MAX,
     ) -> None:
@@ -121,11 +122,13 @@ class ShardReplica:
         then follow.
         `feed_limit` returns the last index that the engine may apply for now, or None.
         `on_cut_wanted` is called when the `ledger` keeps an entry from ending; `on_cut` must then follow.
+        `may_split_records` returns whether all members can read records that fill several entries.
         Unproposed effects beyond `backlog_bytes_max` are left in the engine. `entry_bytes_max` returns the
         current limit on the effects of one command, script or transaction.
         """
         self.ledger = ledger or PythonLedger()
         self._on_cut_wanted = on_cut_wanted
+        self._may_split_records = may_split_records
         self._wanted_end: Offset | None = None  # where an entry must end, once the ledger allows it
         self._on_spanned: Callable[[], None] | None = None  # see `end_entry_at`
         self.raft = raft
@@ -833,6 +836,8 @@ class ShardReplica:
         """
         if not self._allows_handoff or len(self.gate) or not self.batcher.can_hand_off:
             return None
+        if self.ledger.needs_python_log:
+            return None
         self.gate.is_clean = is_clean
         return self.batcher.hand_off()
 
@@ -946,7 +951,8 @@ class ShardReplica:
     def _propose_records(self, end: Offset) -> None:
         """Propose the completion records that must precede an entry that ends at the offset `end`."""
         if self.ledger.unlogged_bytes and (records := self.ledger.take_records(end)):
-            self.raft.propose(EntryKind.RECORD, Envelope(TAG, records).encode())
+            for part in split_records(records, may_split=self._may_split_records()):
+                self.raft.propose(EntryKind.RECORD, Envelope(TAG, part).encode())
 
     def propose_idle_records(self) -> None:
         """Propose the completion records of commands without effects, which no entry has followed."""

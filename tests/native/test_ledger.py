@@ -6,6 +6,7 @@ import pytest
 
 from azimuth.cluster import native
 from azimuth.cluster.shard.ledger import (
+    CONTINUED,
     RECORDED_REPLY_BYTES_MAX,
     REPLY_LOST,
     SHORT_REPLY_BYTES,
@@ -14,6 +15,7 @@ from azimuth.cluster.shard.ledger import (
     Marker,
     PythonLedger,
     decode_records,
+    split_records,
 )
 
 pytestmark = pytest.mark.skipif(native.core is None, reason="the C extension is not built")
@@ -123,3 +125,20 @@ def test_replies_beyond_the_size_limits_are_replaced() -> None:
     finish_all(both, [largest + b"x", *[largest] * (fitting + 1), b"-" + largest])
     error = b"-%b\r\n" % bytes(SHORT_REPLY_BYTES - 3)
     assert outcomes_before(both, 1_000) == [REPLY_LOST, *[largest] * fitting, REPLY_LOST, error]
+
+
+@pytest.mark.parametrize("sizes", [(7 << 20,) * 4, (20 << 20, 5)])
+def test_replies_to_writes_are_kept_and_split_only_if_all_members_can_read_that(sizes) -> None:
+    both, replies = BothLedgers(), [b"+" * size for size in sizes]
+    both.start(len(replies), 0)
+    for number, reply in enumerate(replies, 1):
+        both.finish(CommandId(b"k" * 16, number), reply, 10, True)
+    assert both.core.ledger.needs_python_log
+    body = both.take_records(10)
+    assert not both.core.ledger.needs_python_log
+    parts = list(split_records(body, may_split=True))
+    assert [part.startswith(CONTINUED) for part in parts] == [True, False]
+    assert b"".join(part.removeprefix(CONTINUED) for part in parts) == body
+    assert [outcome for _, outcome in decode_records(body)] == replies
+    [whole] = split_records(body, may_split=False)
+    assert len(whole) < 16 << 20 and REPLY_LOST in whole

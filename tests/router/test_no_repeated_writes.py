@@ -6,7 +6,10 @@ import pytest
 
 from azimuth.cluster.front.protocol.resp import ParserLimits
 from azimuth.cluster.front.session.outage_wait import REPLY_WAIT_US
+from azimuth.cluster.node.settlement import record_search
+from azimuth.cluster.raft.messages import EntryKind
 from azimuth.cluster.router import merged_replies
+from azimuth.cluster.shard import ledger
 from azimuth.cluster.shard.ledger import RECORDED_REPLY_BYTES_MAX, REPLY_LOST
 from azimuth.cluster.shard.publications import COPY, messages_in
 from azimuth.cluster.sim.model.engine import ModelEngine
@@ -49,6 +52,51 @@ def test_pop_keeps_its_large_element_in_a_failover(kind, size, monkeypatch):
     assert [reply == value or reply for reply in outcomes(client, 3)[:2]] == [True, 1]
     assert client.replies[2] == LARGE
     assert client.call("LRANGE", key, 0, -1) == [b"next"]
+
+
+def fill_lists(setup: Forwarding, values: list[bytes]) -> list[RouterClient]:
+    """Push each value to a list of its own, and return a client for each."""
+    for number, value in enumerate(values):
+        assert setup.client().call("RPUSH", f"{setup.key}{number}", value, "next") == 2
+    clients = [setup.client() for _ in values]
+    setup.world.run(SECOND)
+    return clients
+
+
+@every_forwarder
+def test_pops_keep_their_elements_although_their_replies_fill_several_entries(kind, monkeypatch):
+    setup = Forwarding(kind, monkeypatch)
+    values = [bytes([65 + number]) * (7 << 20) for number in range(5)]
+    clients = fill_lists(setup, values)
+    monkeypatch.setattr(record_search, "SEARCH_BYTES_MAX", 16 << 20)
+    setup.delay_replies(100 * SECOND)
+    for number, client in enumerate(clients):
+        client.send("LPOP", f"{setup.key}{number}")
+    setup.world.run(200_000)
+    assert setup.client().call("LLEN", f"{setup.key}4") == 1
+    setup.crash_primary()
+    for number, client in enumerate(clients):
+        assert [reply == values[number] or reply[:40] for reply in outcomes(client, 1)] == [True]
+        assert client.call("LRANGE", f"{setup.key}{number}", 0, -1) == [b"next"]
+
+
+@pytest.mark.parametrize("kind", ROUTERS[:-1])
+def test_continued_records_do_not_count_if_their_effects_were_lost(kind, monkeypatch):
+    setup = Forwarding(kind, monkeypatch)
+    values = [bytes([65 + number]) * (400 << 10) for number in range(4)]
+    clients = fill_lists(setup, values)
+    monkeypatch.setattr(ledger, "PART_BYTES_TARGET", 500 << 10)
+    raft = setup.world.primary().node.raft
+    propose = raft.propose
+    raft.propose = lambda kind, payload: None if kind is EntryKind.EFFECTS else propose(kind, payload)
+    before = raft.commit_index
+    for number, client in enumerate(clients):
+        client.send("LPOP", f"{setup.key}{number}")
+    setup.world.run_until(lambda: raft.commit_index >= before + 2)
+    setup.crash_primary()
+    for number, client in enumerate(clients):
+        assert [reply == values[number] for reply in outcomes(client, 1)] == [True]
+        assert client.call("LRANGE", f"{setup.key}{number}", 0, -1) == [b"next"]
 
 
 @every_forwarder

@@ -1,7 +1,8 @@
 """Finds the completion records of one connection in a leader's log, from the newest entry backwards.
 
 A RECORD entry precedes the entry with its commands' effects. So it counts unless the next entry is of a later
-term: the effects were then lost with the leader that wrote it.
+term: the effects were then lost with the leader that wrote it. A continued entry counts if the next one does.
+It is exempt from the limit on the search, so that one large commit does not exceed that.
 """
 
 from collections.abc import Iterator
@@ -11,7 +12,7 @@ from azimuth.cluster.front.settlement.protocol import NoReply, Outcome, Query
 from azimuth.cluster.raft import RaftNode
 from azimuth.cluster.raft.messages import Entry, EntryKind
 from azimuth.cluster.shard.envelope import decode_envelope
-from azimuth.cluster.shard.ledger import TAG, Marker, decode_records
+from azimuth.cluster.shard.ledger import CONTINUED, TAG, Marker, decode_records
 from azimuth.cluster.types import Index
 
 SEARCH_BYTES_MAX: Final = 128 << 20  # of entries; what is not found by then is in doubt
@@ -25,6 +26,7 @@ class Records:
     """A sequence of encoded completion records, which is decoded only if it has a wanted key."""
 
     def __init__(self, body: bytes = b"") -> None:
+        self.is_continued = body.startswith(CONTINUED)
         self._body = body
         self._by_key: dict[bytes, list[tuple[int, bytes | Marker]]] = {}
 
@@ -45,7 +47,7 @@ class RecordCache:
     is valid only while the node leads."""
 
     def __init__(self) -> None:
-        self.read_bytes = 0  # in total
+        self.read_bytes = self.continued_bytes = 0  # in total
         self._records: dict[int, Records] = {}
         self._kept_bytes = 0
 
@@ -53,12 +55,13 @@ class RecordCache:
         self._records.clear()
         self._kept_bytes = 0
 
-    def records_at(self, raft: RaftNode, index: Index) -> Records:
-        """Return the records of the entry at `index`, which must be in the log."""
+    def records_at(self, raft: RaftNode, index: Index, since: int) -> Records:
+        """Return the records of the entry at `index`, which must be in the log. Some earlier entries are read
+        with it, but none up to the index `since`."""
         if index not in self._records:
             if self._kept_bytes > SEARCH_BYTES_MAX or len(self._records) > 2 * SEARCH_ENTRIES_MAX:
                 self.clear()
-            low = max(raft.first_index, index - WINDOW_ENTRIES + 1)
+            low = max(raft.first_index, since + 1, index - WINDOW_ENTRIES + 1)
             while low <= index:
                 for entry in raft.entries(Index(low), index, STEP_BYTES):
                     self._add(entry)
@@ -71,6 +74,7 @@ class RecordCache:
         if envelope is not None and envelope.tag == TAG:
             self._records[entry.index] = Records(envelope.body)
             self._kept_bytes += len(envelope.body)
+            self.continued_bytes += len(envelope.body) * self._records[entry.index].is_continued
         else:
             self._records[entry.index] = _NO_RECORDS
 
@@ -98,16 +102,19 @@ class RecordSearch:
         """Search the log, and yield whenever the event loop should run."""
         raft, query, cache = self._raft, self._query, self._cache
         self._take(self._unlogged)
-        last, step_bytes, read_bytes = raft.last_index, 0, 0
+        last, step_bytes, read_bytes, counts = raft.last_index, 0, 0, False
         for index in map(Index, range(last, max(query.since, last - SEARCH_ENTRIES_MAX), -1)):
             if self._is_complete or index < raft.first_index or read_bytes > SEARCH_BYTES_MAX:
                 return
             term = raft.term_at(index)
             self._is_complete = term < query.term
             if term == query.term and (index == last or raft.term_at(Index(index + 1)) == term):
-                before = cache.read_bytes
-                self._take(cache.records_at(raft, index))
+                before, continued_before = cache.read_bytes, cache.continued_bytes
+                records = cache.records_at(raft, index, query.since)
+                if counts := counts or not records.is_continued:
+                    self._take(records)
                 step_bytes += cache.read_bytes - before
+                read_bytes -= cache.continued_bytes - continued_before
             if step_bytes >= STEP_BYTES or (last - index + 1) % STEP_ENTRIES == 0:
                 read_bytes, step_bytes = read_bytes + step_bytes, 0
                 yield

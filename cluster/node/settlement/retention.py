@@ -10,6 +10,7 @@ from typing import Final, NamedTuple
 from azimuth.cluster.node.context import NodeContext
 from azimuth.cluster.node.part import Part
 from azimuth.cluster.node.settlement.record_search import SEARCH_BYTES_MAX
+from azimuth.cluster.shard.ledger import CONTINUED
 from azimuth.cluster.shard.snapshot.manifest import StreamPoint
 from azimuth.cluster.types import Term
 
@@ -19,7 +20,7 @@ RETENTION_US: Final = 60_000_000  # twice a forwarder's wait for an answer
 class _Sample(NamedTuple):
     at_us: int
     point: StreamPoint
-    payload_bytes: int  # of all effects and records up to `point`
+    payload_bytes: int  # of the effects and records up to `point` that count for the limit of a search
     record_count: int  # of the entries with completion records up to `point`
 
 
@@ -29,11 +30,16 @@ class RecordRetention(Part):
     def __init__(self, context: NodeContext) -> None:
         self._context = context
         self._samples: deque[_Sample] = deque()
-        self._record_count = 0
+        self._record_count = self._continued_bytes = 0
 
     def on_records(self, body: bytes) -> None:
         """Count a committed entry with completion records. A search reads its `body` from the log."""
         self._record_count += 1
+        self._continued_bytes += len(body) * body.startswith(CONTINUED)
+
+    @property
+    def _payload_bytes(self) -> int:
+        return self._context.replica.stream.payload_bytes - self._continued_bytes
 
     def on_start(self) -> None:
         self._samples.clear()
@@ -42,17 +48,17 @@ class RecordRetention(Part):
     def on_slow_tick(self, now_us: int) -> None:
         stream = self._context.replica.stream
         point = StreamPoint(stream.index, Term(0), stream.offset, stream.crc)  # compaction ignores the term
-        self._samples.append(_Sample(now_us, point, stream.payload_bytes, self._record_count))
+        self._samples.append(_Sample(now_us, point, self._payload_bytes, self._record_count))
         while self._samples[0].at_us < now_us - RETENTION_US:
             self._samples.popleft()
 
     def positions(self) -> list[StreamPoint]:
         """Return the recent positions that a completion record follows, as far back as a search reads."""
-        stream, snapshots = self._context.replica.stream, self._context.snapshots
+        snapshots = self._context.snapshots
         if snapshots is not None and snapshots.needs_room:
             return []
         return [
             point
             for _, point, payload_bytes, record_count in self._samples
-            if record_count < self._record_count and stream.payload_bytes - payload_bytes <= SEARCH_BYTES_MAX
+            if record_count < self._record_count and self._payload_bytes - payload_bytes <= SEARCH_BYTES_MAX
         ]
