@@ -152,3 +152,26 @@ def test_a_sharded_channel_belongs_to_its_shard(cluster: RunningCluster) -> None
     )
     with client(cluster, cluster.primary(), 2) as one, pytest.raises(redis.exceptions.MovedError):
         one.execute_command("SSUBSCRIBE", foreign)
+
+
+def test_messages_of_different_shards_arrive_in_the_order_of_their_acknowledgements(make_cluster) -> None:
+    cluster = make_cluster(shards=2)
+    first, second = (client(cluster, cluster.primary(shard), 2) for shard in ("0001", "0002"))
+    first.function_load(
+        "#!lua name=library\n"
+        "redis.register_function('send', function(_, args) return redis.call('publish', 'news', args[1]) end)"
+    )
+    ways = [
+        lambda text: first.publish("news", text),
+        lambda text: first.pipeline().publish("news", text).execute(),
+        lambda text: first.eval("return redis.call('publish', 'news', ARGV[1])", 0, text),
+        lambda text: first.eval("return redis.call(ARGV[1], 'news', ARGV[2])", 0, "PUBLISH", text),
+        lambda text: first.fcall("send", 0, text),
+    ]
+    subscriber = second.pubsub()
+    subscriber.subscribe("news")
+    wait_until(lambda: receives_probe(first, subscriber), "a message of the other shard")
+    for number in range(0, 100, 2):
+        ways[number % len(ways)](number)
+        second.publish("news", number + 1)
+    assert [int(next_message(subscriber)[1]) for _ in range(100)] == list(range(100))

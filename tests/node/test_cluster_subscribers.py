@@ -3,30 +3,12 @@
 import pytest
 
 from azimuth.cluster.node.messages import relay
-from azimuth.cluster.shard.routing.gossip import Publication
 from azimuth.cluster.version import OLDEST_VERSION
 from tests.node.sharded_world import SECOND, with_shards
-from tests.support.node_world import Client, Member, World
+from tests.node.subscribers import deliver_publications, drop_publications, members_of, subscriber, texts
+from tests.support.node_world import World
 
 pytestmark = pytest.mark.ci
-
-
-def members_of(world: World, shard: str = "0001") -> list[Member]:
-    """Return the running members of a shard, the primary first."""
-    primary = world.primary(shard)
-    members = [one for one in world.members.values() if one.id.startswith(shard) and one.alive]
-    return sorted(members, key=lambda one: one is not primary)
-
-
-def subscriber(world: World, member: Member, command: str = "SUBSCRIBE news") -> Client:
-    client = world.client(member)
-    client.call(*command.split())
-    client.replies.clear()
-    return client
-
-
-def texts(client: Client) -> list[bytes]:
-    return [message[-1] for message in client.replies]
 
 
 def fail_over(world: World, fault: str, shard: str = "0001") -> None:
@@ -36,17 +18,6 @@ def fail_over(world: World, fault: str, shard: str = "0001") -> None:
     else:
         getattr(world, fault)(old.id)
     world.primary(shard, but=old.id)
-
-
-def drop_publications(world: World) -> None:
-    deliver = world.deliver
-    world.deliver = lambda sender, to, message: (
-        isinstance(message, Publication) or deliver(sender, to, message)
-    )
-
-
-def deliver_publications(world: World) -> None:
-    del world.deliver
 
 
 def test_subscriber_gets_no_message_of_a_transaction_that_is_lost():

@@ -6,7 +6,7 @@ from azimuth.cluster.shard.routing.gossip import Publication
 from azimuth.cluster.sim.model import connection_commands, data
 from azimuth.cluster.sim.model.engine import ModelEngine
 from tests.node.sharded_world import FIRST, SECOND, SECOND_SHARD, key_of, stop, with_shards
-from tests.node.test_cluster_subscribers import (
+from tests.node.subscribers import (
     deliver_publications,
     drop_publications,
     members_of,
