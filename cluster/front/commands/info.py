@@ -238,10 +238,8 @@ def asks_for_role(args: Sequence[bytes], library: Mapping[bytes, bytes]) -> bool
 
 
 def as_replica(reply: bytes, replication: Replication) -> bytes:
-    """Rewrite the leader's INFO reply so that it describes a replica of that leader. The reply stays
-    unchanged if this node knows no other primary."""
-    if replication.primary is None:
-        return reply
+    """Rewrite the leader's INFO reply so that it describes a replica of that leader. Its link is down if
+    this node knows no other primary."""
     role = b"\nrole:slave\r\n%bslave_repl_offset:%d\r\n" % (_primary_lines(replication), replication.offset)
 
     def change(body: bytes) -> bytes:

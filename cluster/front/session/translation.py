@@ -153,7 +153,11 @@ def at_this_port(host: SessionHost, client: Client, args: list[bytes], reply: by
     the words `args`, to the leader."""
     about_port = ("tcp_port", "listener0", "availability_zone", "tls_", "native_")
     facts = host.facts()
-    if host.engine_host is not None and info.asks_for_role(args, client.record.library):
+    if (
+        host.engine_host is not None
+        and not host.is_primary
+        and info.asks_for_role(args, client.record.library)
+    ):
         reply = info.as_replica(reply, host.engine_host.replicas.replication())
     reply = change_text(reply, partial(client_counts.with_each_client_once, facts))
     return info.with_facts({name: fact for name, fact in facts.items() if name.startswith(about_port)}, reply)
