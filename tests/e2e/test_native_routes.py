@@ -208,12 +208,10 @@ def test_replica_reads_and_pubsub_stay_native_on_several_shards(make_cluster) ->
         writers = {user: connect(cluster, primary, user) for user in USERS}
         readers = {user: connect(cluster, replica, user) for user in USERS}
         near = {user: connect(cluster, replica, user).pubsub() for user in USERS}
-        far = {user: connect(cluster, cluster.primary("0002"), user).pubsub() for user in USERS}
         for user in USERS:
             readers[user].readonly()
             near[user].ssubscribe(tag + user)
-            far[user].subscribe(user)
-            assert near[user].get_message(timeout=DEADLINE_S) and far[user].get_message(timeout=DEADLINE_S)
+            assert near[user].get_message(timeout=DEADLINE_S)
 
         def work(user: str) -> None:
             key = tag + user
@@ -222,12 +220,11 @@ def test_replica_reads_and_pubsub_stay_native_on_several_shards(make_cluster) ->
             with pytest.raises(redis.exceptions.NoPermissionError):
                 readers[user].get(tag + "not-mine")
             with pytest.raises(redis.exceptions.NoPermissionError):
-                writers[user].publish("not-mine", "x")
+                writers[user].spublish(tag + "not-mine", "x")
             texts = [b"%d" % number for number in range(20)]
             for text in texts:
-                assert writers[user].publish(user, text) == writers[user].spublish(key, text) == 0
+                assert writers[user].spublish(key, text) == 0
             assert [next_message(near[user]) for _ in texts] == texts
-            assert [next_message(far[user]) for _ in texts] == texts
 
         assert_stays_native(cluster, [primary, replica], work)
         with pytest.raises(redis.exceptions.ResponseError, match=str(cluster.address(primary)[1])):

@@ -21,6 +21,7 @@ pytestmark = [
 PASSWORD = "a-password-of-some-length"
 USERS = [f"user{number}" for number in range(10)]
 OPERATIONS_MIN = 1_000  # so that the logins and INFO commands of the measurement itself hardly count
+RELAYED = ("publish", "subscribers")  # with several shards, Python holds their replies for the relay
 SHARE_MIN = 0.95  # fails if one user in ten, or one command of a workload, leaves the native path
 
 
@@ -61,5 +62,6 @@ def test_every_workload_stays_native(plain, make_cluster):
         f"{work} at the {place}": native_share(replace(load, port=port, work=work))
         for place, port in ports.items()
         for work in CORE_WORKLOADS
+        if plain or work not in RELAYED
     }
     assert {name: share for name, share in shares.items() if share < SHARE_MIN} == {}
