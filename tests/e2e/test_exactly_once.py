@@ -6,8 +6,10 @@ from contextlib import ExitStack
 from typing import get_args
 
 import pytest
+import redis
 
 from azimuth.cluster import native
+from azimuth.cluster.shard.ledger import CONTINUED, REPLY_LOST
 from tests.compat.lost_commands import Call, Forwarder, Lost, servers_behind, wrong_outcomes
 from tests.compat.write_examples import FLUSHES, SECOND_TAG, Examples, blocking_commands, write_commands
 from tests.support.modules import needs_modules
@@ -74,3 +76,20 @@ def test_every_write_command_takes_effect_once(forwarder, is_native, draws, with
             for lost in get_args(Lost):
                 wrong = wrong_outcomes(servers, calls, lost)
                 assert not wrong, "\n".join([f"after each {lost} was lost:", *wrong[:20]])
+
+
+def test_log_has_the_replies_of_pops_that_exceed_one_entry_together(make_cluster) -> None:
+    cluster = make_cluster(shards=1, plain=True, election_timeout_ms=(2_000, 4_000))
+    follower = min(set(cluster.launcher.node_ids()) - {cluster.primary()})
+    values = [bytes([65 + number]) * (2 << 20) for number in range(20)]
+    with redis.Redis(*cluster.address(follower)) as client:
+        for value in values:
+            client.rpush("list", value)
+        cluster.wait_caught_up()
+        pipeline = client.pipeline(transaction=False)
+        for _ in values:
+            pipeline.lpop("list")
+        assert pipeline.execute() == values
+    segments = (cluster.launcher.directory / "nodes" / cluster.primary() / "wal").iterdir()
+    stored = b"".join(path.read_bytes() for path in segments)
+    assert CONTINUED in stored and REPLY_LOST not in stored

@@ -72,7 +72,7 @@ def test_pops_keep_their_elements_although_their_replies_fill_several_entries(ki
     setup.delay_replies(100 * SECOND)
     for number, client in enumerate(clients):
         client.send("LPOP", f"{setup.key}{number}")
-    setup.world.run(200_000)
+    setup.world.run(6 * SECOND)  # large work delays the next election (node/grace.py)
     assert setup.client().call("LLEN", f"{setup.key}4") == 1
     setup.crash_primary()
     for number, client in enumerate(clients):

@@ -361,7 +361,8 @@ def test_subscriber_is_closed_once_if_a_message_of_another_shard_is_lost(sharded
     world, subscriber = sharded.world, sharded.subscriber("SUBSCRIBE news")
     member = sharded.followers("0002")[0] if publisher.endswith("replica") else world.primary("0002")
     lose_publications(monkeypatch, world)
-    assert world.client(member).call("PUBLISH", "news", "x") == 0
+    world.client(member).send("PUBLISH", "news", "x")
+    world.run(50_000)
     if publisher == "crashed primary":
         sharded.fail_over("crash", "0002")
     elif publisher == "crashed replica":

@@ -47,21 +47,22 @@ class RecordCache:
     is valid only while the node leads."""
 
     def __init__(self) -> None:
-        self.read_bytes = self.continued_bytes = 0  # in total
+        self.read_bytes = 0  # in total
+        self.sizes: dict[int, int] = {}  # of the entries, by index
         self._records: dict[int, Records] = {}
         self._kept_bytes = 0
 
     def clear(self) -> None:
         self._records.clear()
+        self.sizes.clear()
         self._kept_bytes = 0
 
-    def records_at(self, raft: RaftNode, index: Index, since: int) -> Records:
-        """Return the records of the entry at `index`, which must be in the log. Some earlier entries are read
-        with it, but none up to the index `since`."""
+    def records_at(self, raft: RaftNode, index: Index) -> Records:
+        """Return the records of the entry at `index`, which must be in the log."""
         if index not in self._records:
             if self._kept_bytes > SEARCH_BYTES_MAX or len(self._records) > 2 * SEARCH_ENTRIES_MAX:
                 self.clear()
-            low = max(raft.first_index, since + 1, index - WINDOW_ENTRIES + 1)
+            low = max(raft.first_index, index - WINDOW_ENTRIES + 1)
             while low <= index:
                 for entry in raft.entries(Index(low), index, STEP_BYTES):
                     self._add(entry)
@@ -70,11 +71,11 @@ class RecordCache:
 
     def _add(self, entry: Entry) -> None:
         self.read_bytes += len(entry.payload)
+        self.sizes[entry.index] = len(entry.payload)
         envelope = decode_envelope(entry.payload) if entry.kind is EntryKind.RECORD else None
         if envelope is not None and envelope.tag == TAG:
             self._records[entry.index] = Records(envelope.body)
             self._kept_bytes += len(envelope.body)
-            self.continued_bytes += len(envelope.body) * self._records[entry.index].is_continued
         else:
             self._records[entry.index] = _NO_RECORDS
 
@@ -109,14 +110,14 @@ class RecordSearch:
             term = raft.term_at(index)
             self._is_complete = term < query.term
             if term == query.term and (index == last or raft.term_at(Index(index + 1)) == term):
-                before, continued_before = cache.read_bytes, cache.continued_bytes
-                records = cache.records_at(raft, index, query.since)
+                before = cache.read_bytes
+                records = cache.records_at(raft, index)
                 if counts := counts or not records.is_continued:
                     self._take(records)
                 step_bytes += cache.read_bytes - before
-                read_bytes -= cache.continued_bytes - continued_before
+                read_bytes += 0 if records.is_continued else cache.sizes[index]
             if step_bytes >= STEP_BYTES or (last - index + 1) % STEP_ENTRIES == 0:
-                read_bytes, step_bytes = read_bytes + step_bytes, 0
+                step_bytes = 0
                 yield
         self._is_complete |= 0 <= last - query.since <= SEARCH_ENTRIES_MAX
 
