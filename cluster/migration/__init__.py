@@ -17,6 +17,7 @@ Read the files in this order:
 | emulations.py | the engine's equivalents of the commands of Redis 8, besides cluster/shard/rewrites.py |
 | applier.py | executing batches on the engine, and keeping failed ones out of the log |
 | spool.py | a new copy, until it is complete |
+| logged_copy.py | a complete new copy in the log, for the next primary |
 | data_loss.py | whether a new copy may replace the data |
 | completeness.py | whether the data are incomplete, for status, snapshots and the archive |
 | lag.py | the source's own offset, for the status and for promotion |

@@ -13,6 +13,8 @@ BATCH_BYTES: Final = 256 << 10  # a few milliseconds of work for the node and fo
 
 
 class CopyEnd(NamedTuple):
+    replication_id: str
+    offset: int  # of the source's stream
     libraries: Sequence[bytes]
     database: int
     has_keys: bool
@@ -99,7 +101,9 @@ class Connection:
         indexes: Definitions | None = None,
         omissions: Sequence[str] = (),
     ) -> None:
-        self.copy_end = CopyEnd(libraries, database, has_keys, indexes, omissions)
+        self.copy_end = CopyEnd(
+            self.replication_id, self.copy_offset or 0, libraries, database, has_keys, indexes, omissions
+        )
         self._wake()
 
     def on_continued(self, replication_id: str) -> None:

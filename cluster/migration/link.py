@@ -138,8 +138,8 @@ class SpoolFile(Protocol):
 
     def append(self, commands: Sequence[CopyCommand], on_done: Callable[[OSError | None], None]) -> None: ...
 
-    def read_next(self, on_done: Callable[[Sequence[CopyCommand] | OSError], None]) -> None:
-        """Read the oldest batch that has not been read yet."""
+    def read(self, number: int, on_done: Callable[[Sequence[CopyCommand] | OSError], None]) -> None:
+        """Read a batch. The first one has the number 0."""
         ...
 
     def close(self) -> None:

@@ -20,6 +20,7 @@ from typing import Final
 
 from azimuth.cluster.engine.protocol import Engine
 from azimuth.cluster.errors import AzimuthError, NotLeader
+from azimuth.cluster.migration import logged_copy
 from azimuth.cluster.migration.applier import Applier
 from azimuth.cluster.migration.command_filter import pack
 from azimuth.cluster.migration.completeness import (
@@ -38,10 +39,12 @@ from azimuth.cluster.migration.status import MigrationRefused, MigrationStatus, 
 from azimuth.cluster.node.clients.manager import Clients
 from azimuth.cluster.node.context import NodeContext
 from azimuth.cluster.node.part import Part
+from azimuth.cluster.node.shard_version import ShardVersion
 from azimuth.cluster.raft.messages import EntryKind
 from azimuth.cluster.search.service import Search
 from azimuth.cluster.shard.replica_host import Serving
 from azimuth.cluster.shard.stream import decode_header
+from azimuth.cluster.types import Index, NodeId
 
 POLL_US: Final = 50_000
 ENGINE_POLL_US: Final = 5_000
@@ -57,6 +60,8 @@ class Migration(Part):
         search: Search,
         rng: Random,
         pass_effects: Callable[[bytes], None],
+        shard_version: ShardVersion,
+        transfer: Callable[[NodeId | None, str], NodeId],
     ) -> None:
         """Create the node's part of a migration. `pass_effects` hands the engine's effects to the log."""
         self.links: Links | None = None  # set by the runtime or the simulator
@@ -67,6 +72,9 @@ class Migration(Part):
         self._search = search
         self._rng = rng
         self._pass_effects = pass_effects
+        self._shard_version = shard_version
+        self._transfer = transfer
+        self._left_copy = 0  # the `logged_after` of the last copy for which this node has given up leadership
         self._engine: Engine | None = None
         self._is_import_mode = False
         self._applier: Applier | None = None
@@ -108,10 +116,15 @@ class Migration(Part):
 
     @property
     def is_replacing(self) -> bool:
-        """Whether this primary is replacing keys with those of a new copy, which only it has. That does not
-        count while its engine refuses them, which may last for ever."""
+        """Whether this primary is replacing keys with those of a new copy. That does not count while
+        its engine refuses them, which may last for ever."""
         is_stuck = self._applier is None or self._applier.problem
         return not is_stuck and any(reader.is_replacing for reader in self._readers)
+
+    @property
+    def needed_index(self) -> Index | None:
+        """The index after which the log holds a new copy that the next primary may need."""
+        return min((Index(it.logged_after) for it in self.record.positions if it.logged_after), default=None)
 
     def on_record_entry(self, new: Record) -> None:
         self._use(self.record.after_entry(new))
@@ -446,7 +459,7 @@ class Migration(Part):
         assert applier is not None
         names = sorted({name for position in record.positions for name in position.libraries})
         for number, old in enumerate(record.positions):
-            position = old._replace(replication_id="", has_keys=False)
+            position = old._replace(replication_id="", has_keys=False, logged_after=0)
             yield from applier.execute([pack(record.marker(number, position))])
         yield from applier.execute([pack([b"FLUSHALL"])])
         self.on_indexes_changed()
@@ -656,6 +669,22 @@ class Migration(Part):
     def is_newly_named(self, position: Position) -> bool:
         """Return whether the operator has named another server at `position`, and so has chosen its data."""
         return position in self._renamed_at
+
+    def index_for_copy(self) -> int:
+        """Return an index that precedes all further entries, or 0 if a member cannot read a logged copy."""
+        return self._context.replica.stream.index * (
+            self._shard_version.committed >= logged_copy.SINCE_VERSION
+        )
+
+    def read_copy(self, channel: bytes, after: int) -> Iterator[logged_copy.Part]:
+        return logged_copy.read_logged(self._context.raft, channel, after, self._context.replica.stream.index)
+
+    def leave_copy_to_another(self, after: int) -> None:
+        """Fail over, once for each copy: this node has lost its entries or has no room for it."""
+        if self._left_copy != after:
+            self._left_copy = after
+            with suppress(ValueError):  # no other member can take over
+                self._transfer(None, "new_copy")
 
     def libraries_of_other_sources(self, number: int) -> Collection[bytes]:
         return {name for one in self._readers if one.number != number for name in one.position.libraries}

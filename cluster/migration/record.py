@@ -56,6 +56,12 @@ class Position(NamedTuple):
     has_keys: bool = False  # the source has had keys since its last FLUSHALL
     libraries: tuple[bytes, ...] = ()  # the names of its function libraries; only on the first shard
     omissions: tuple[str, ...] = ()  # descriptions of the data that the last copy has left out
+    logged_after: int = 0  # the index of the shard's log that a new copy follows (logged_copy.py); 0 if none
+
+    @property
+    def fields(self) -> tuple[object, ...]:
+        """The stored form. It is that of the previous release unless a copy is in the log."""
+        return self if self.logged_after else self[:-1]
 
     @property
     def is_mixed(self) -> bool:
@@ -90,14 +96,23 @@ class Record:
     def channel(self) -> bytes:
         return CHANNEL_PREFIX + self.token.encode()
 
+    def copy_channel(self, source: int, position: Position) -> bytes:
+        """Return the channel of the copy that `position` says is in the log."""
+        return b"%b/%d/%d" % (self.channel, source, position.logged_after)
+
     def ended(self, state: State) -> Record:
         """Return the record of the promoted or cancelled migration, which holds no secrets."""
         return replace(self, state=state, definition=replace(self.definition, connection=b""), token="")
 
     def after_entry(self, new: Record) -> Record:
         """Return the record after a committed entry that holds `new`. Markers may have been committed since
-        the entry was proposed, so an entry of the same migration keeps the positions."""
-        return replace(new, positions=self.positions) if new.definition.id == self.definition.id else new
+        the entry was proposed, so an entry of the same migration keeps the positions. A migration that stops
+        gives up a logged copy, which may hold the command that has stopped it."""
+        if new.definition.id != self.definition.id:
+            return new
+        if new.state is State.FOLLOWING:
+            return replace(new, positions=self.positions)
+        return replace(new, positions=tuple(it._replace(logged_after=0) for it in self.positions))
 
     def after_effects(self, payload: bytes) -> Record:
         """Return the record after a committed entry with effects, or this object if it has no marker."""
@@ -108,7 +123,7 @@ class Record:
 
     def marker(self, source: int, position: Position) -> tuple[bytes, ...]:
         """Return the command that sets the position of the source with the number `source`."""
-        return b"SPUBLISH", self.channel, msgpack.packb((source, position))
+        return b"SPUBLISH", self.channel, msgpack.packb((source, position.fields))
 
     def _markers_in(self, payload: bytes) -> Iterator[tuple[int, Position]]:
         head, end = self.channel + b"\r\n$", 0
@@ -122,7 +137,7 @@ class Record:
     def encode(self) -> bytes:
         known = self.definition
         definition = (known.id, known.url, known.sources, known.connection, known.started_ms)
-        fields = (self.state.value, definition, self.token, self.positions, self.reason)
+        fields = (self.state.value, definition, self.token, [it.fields for it in self.positions], self.reason)
         packed: bytes = msgpack.packb((FORMAT_VERSION, *fields))
         return PREFIX + packed
 

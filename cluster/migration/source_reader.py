@@ -1,17 +1,17 @@
 """Follows one source: connects, copies its data when necessary, applies its stream and reconnects.
 
 1. Commands of the stream are committed in one transaction with the position after them.
-2. Before a copy changes any key, a position without a replication id is committed. A copy that is interrupted
-   therefore starts again, on whichever node is primary then. Its last batch sets the source's position.
-3. Any copy but the first is spooled to the disk until it is complete (spool.py). It then overwrites the keys
-   one by one and needs the source no more. Even if that is interrupted, a key of both copies still exists.
+2. Before a copy changes any key, a position without a replication id is committed. Its last batch sets the
+   source's position. A first copy that is interrupted starts again, on whichever node is primary then.
+3. Any later copy is spooled to the disk until it is complete (spool.py), and is committed to the log
+   (logged_copy.py). Only then it overwrites the keys. Any primary finishes that without the source.
 4. Deleting a source's keys takes several batches, but it can be repeated. The position moves only afterwards.
 5. A copy from a server that may lack applied writes replaces nothing (data_loss.py). The source's key count
    is committed with the position for that decision.
 """
 
 from collections.abc import Callable, Collection, Generator, Iterator, Sequence
-from contextlib import closing
+from contextlib import closing, suppress
 from functools import partial
 from typing import Final, Protocol
 
@@ -25,6 +25,7 @@ from azimuth.cluster.migration.indexes import Indexes, records_definitions
 from azimuth.cluster.migration.lag import Lag
 from azimuth.cluster.migration.libraries import Libraries
 from azimuth.cluster.migration.link import CopyCommand, Links
+from azimuth.cluster.migration.logged_copy import Part, commands_to_log
 from azimuth.cluster.migration.record import Position, Record
 from azimuth.cluster.migration.scope import Scope
 from azimuth.cluster.migration.spool import Spool, SpoolFailed
@@ -54,6 +55,9 @@ class SourceReaderHost(Protocol):
     def on_functions_changed(self) -> None: ...
     def new_index_stamp(self) -> bytes: ...
     def on_indexes_changed(self) -> None: ...
+    def index_for_copy(self) -> int: ...
+    def read_copy(self, channel: bytes, after: int) -> Iterator[Part]: ...
+    def leave_copy_to_another(self, after: int) -> None: ...
 
 
 class SourceReader:
@@ -93,7 +97,7 @@ class SourceReader:
 
     @property
     def is_replacing(self) -> bool:
-        """Whether closing this reader would leave the keys of two copies mixed."""
+        """Whether closing this reader would drop a complete copy, or leave the keys of two mixed."""
         return self._phase is Phase.REPLACING and not self.failure
 
     def poll(self) -> None:
@@ -149,6 +153,8 @@ class SourceReader:
     # -- connecting ----------------------------------------------------------------------------------------
 
     def _run(self) -> Generator[None]:
+        if self.position.logged_after:
+            yield from self._take_over_copy()
         # The offset of the last write is not committed, so a new reader assumes the worst.
         delay_us, written_offset = 0, self.position.offset
         while True:
@@ -272,6 +278,7 @@ class SourceReader:
             with closing(Spool(self._links.new_spool_file(), self._host.wake)) as spool:
                 try:
                     if (end := (yield from self._receive(connection, spool.append))) is not None:
+                        yield from self._log_copy(spool, end)
                         yield from self._replace_keys(spool, end)
                 except SpoolFailed as error:
                     connection.on_broken(f"the disk of this shard's primary cannot hold a new copy: {error}")
@@ -279,7 +286,7 @@ class SourceReader:
         if end is None:
             return False
         connection.written_offset = offset
-        yield from self._applier.exclusively(self._finish_copy(connection.replication_id, offset, end))
+        yield from self._applier.exclusively(self._finish_copy(end))
         return True
 
     def _receive(
@@ -302,16 +309,51 @@ class SourceReader:
             yield
         return None
 
-    def _replace_keys(self, spool: Spool, end: CopyEnd) -> Iterator[None]:
-        """Delete the keys that the complete copy in `spool` lacks, and overwrite the others."""
+    def _log_copy(self, spool: Spool, end: CopyEnd) -> Iterator[None]:
+        """Add the complete copy in `spool` to the log, unless a member is too old for that."""
         if self._scope.is_first_shard:
             self._libraries().replace(end.libraries)  # only to raise CannotFollow before anything changes
         self._phase = Phase.REPLACING
+        if not (index := self._host.index_for_copy()):
+            return
+        yield from self._applier.exclusively(self._execute([], self.position._replace(logged_after=index)))
+        channel = self._host.record.copy_channel(self.number, self.position)
+        for number in range(spool.batches + 1):
+            part = (yield from spool.read(number)) if number < spool.batches else end
+            for words in commands_to_log(channel, part):
+                yield from self._applier.exclusively(self._execute_only(pack(words)))
+
+    def _execute_only(self, command: bytes) -> Iterator[None]:
+        yield from self._applier.execute([command])
+
+    def _take_over_copy(self) -> Iterator[None]:
+        """Finish the switch to the copy that an earlier primary has logged, or drop it if none has begun."""
+        if self.position.replication_id:
+            yield from self._applier.exclusively(self._execute([], self.position._replace(logged_after=0)))
+            return
+        self._phase, after = Phase.REPLACING, self.position.logged_after
+        channel = self._host.record.copy_channel(self.number, self.position)
+        with closing(Spool(self._links.new_spool_file(), self._host.wake)) as spool, suppress(SpoolFailed):
+            for part in self._host.read_copy(channel, after):
+                if isinstance(part, CopyEnd):
+                    yield from self._replace_keys(spool, part)
+                    yield from self._applier.exclusively(self._finish_copy(part))
+                    break
+                if part:
+                    yield from spool.append(part)
+                self._host.wake()
+                yield
+        self._phase = Phase.CONNECTING
+        if not self.position.replication_id:
+            self._host.leave_copy_to_another(after)
+
+    def _replace_keys(self, spool: Spool, end: CopyEnd) -> Iterator[None]:
+        """Delete the keys that the complete copy in `spool` lacks, and overwrite the others."""
         yield from self._give_up_position()
         if self._scope.has_slots:
             yield from self._applier.exclusively(self._delete_keys(range(self._scope.databases), spool))
-        while spool.unread_batches:
-            yield from self._apply_copied((yield from spool.read_next()))
+        for number in range(spool.batches):
+            yield from self._apply_copied((yield from spool.read(number)))
         if self._indexes is not None:
             yield from self._applier.exclusively(self._drop_indexes(self._indexes))
 
@@ -343,7 +385,13 @@ class SourceReader:
         """Commit a position without a replication id, after which all members refuse reads."""
         old = self.position
         position = Position(
-            copies=self._copies, copy_reason=self._copy_reason, has_keys=old.has_keys, libraries=old.libraries
+            copies=self._copies,
+            copy_reason=self._copy_reason,
+            has_keys=old.has_keys,
+            libraries=old.libraries,
+            logged_after=old.logged_after,
+            run_id=old.run_id,
+            source_keys=old.source_keys,
         )
         yield from self._applier.exclusively(self._execute([], position))
         while self._host.record.positions[self.number] != self.position:
@@ -357,7 +405,7 @@ class SourceReader:
 
         return self._applier.exclusively(apply())
 
-    def _finish_copy(self, replication_id: str, offset: int, end: CopyEnd) -> Iterator[None]:
+    def _finish_copy(self, end: CopyEnd) -> Iterator[None]:
         libraries = self._libraries()
         commands = libraries.replace(end.libraries) if self._scope.is_first_shard else []
         changes, omissions = list[Sequence[bytes]](), tuple(end.omissions)
@@ -367,8 +415,9 @@ class SourceReader:
             read = with_selects([(0, pack(command_to_read()))], self._scope.databases)
             changes = self._indexes.add(end.indexes, (yield from self._applier.execute(read))[-1])
         position = self.position._replace(
-            replication_id=replication_id,
-            offset=offset,
+            replication_id=end.replication_id,
+            offset=end.offset,
+            logged_after=0,
             database=end.database,
             has_keys=end.has_keys,
             libraries=libraries.names,
@@ -379,4 +428,4 @@ class SourceReader:
             self._host.on_functions_changed()
         if changes:
             self._host.on_indexes_changed()
-        self._log.info("following_copied", source=self.source.name, offset=offset)
+        self._log.info("following_copied", source=self.source.name, offset=end.offset)

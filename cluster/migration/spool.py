@@ -19,7 +19,7 @@ class Spool:
     SpoolFailed."""
 
     def __init__(self, file: SpoolFile, wake: Callable[[], None]) -> None:
-        self.unread_batches = 0
+        self.batches = 0
         self.close = file.close
         self._file = file
         self._wake = wake
@@ -36,11 +36,11 @@ class Spool:
             self._digests[bucket] += digest
         start: Callable[[Callable[[OSError | None], None]], None] = partial(self._file.append, commands)
         yield from self._wait(start)
-        self.unread_batches += 1
+        self.batches += 1
 
-    def read_next(self) -> Generator[None, None, Sequence[CopyCommand]]:
-        self.unread_batches -= 1
-        return (yield from self._wait(self._file.read_next))
+    def read(self, number: int) -> Generator[None, None, Sequence[CopyCommand]]:
+        commands: Sequence[CopyCommand] = yield from self._wait(partial(self._file.read, number))
+        return commands
 
     def _wait[T](self, start: Callable[[Callable[[T | OSError], None]], None]) -> Generator[None, None, T]:
         results: list[T | OSError] = []

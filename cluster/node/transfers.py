@@ -39,7 +39,7 @@ class Transfers:
         caught-up healthy member with an engine is chosen. `reason` is logged for `azimuth events`. Raises
         ValueError if the failover cannot start."""
         if self._is_replacing_copy() and reason not in ("shutdown", "slow_disk"):
-            raise ValueError("the primary is loading a new copy of its source, which only it has: try later")
+            raise ValueError("the primary is loading a new copy of its source: try later")
         to = self._choose_successor(to)
         self._context.replica.drain_and_transfer(to, reason)
         return to

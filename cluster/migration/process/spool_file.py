@@ -5,7 +5,6 @@ import errno
 import os
 import secrets
 import tempfile
-from collections import deque
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
@@ -30,13 +29,13 @@ class TemporarySpoolFile:
         self._spare_bytes = spare_bytes
         self._cipher = Cipher(secrets.token_bytes(KEY_BYTES), secrets.token_bytes)
         self._file: IO[bytes] | None = None
-        self._blocks: deque[tuple[int, int]] = deque()  # the position and size of each unread batch
+        self._blocks: list[tuple[int, int]] = []  # the position and size of each batch
 
     def append(self, commands: Sequence[CopyCommand], on_done: Callable[[OSError | None], None]) -> None:
         _run(partial(self._append, commands), on_done)
 
-    def read_next(self, on_done: Callable[[Sequence[CopyCommand] | OSError], None]) -> None:
-        _run(self._read_next, on_done)
+    def read(self, number: int, on_done: Callable[[Sequence[CopyCommand] | OSError], None]) -> None:
+        _run(partial(self._read, number), on_done)
 
     def close(self) -> None:
         _WORKER.submit(lambda: self._file and self._file.close())
@@ -51,9 +50,9 @@ class TemporarySpoolFile:
         self._file.flush()
         self._blocks.append((position, len(block)))
 
-    def _read_next(self) -> Sequence[CopyCommand]:
+    def _read(self, number: int) -> Sequence[CopyCommand]:
         assert self._file is not None
-        position, size = self._blocks.popleft()
+        position, size = self._blocks[number]
         try:
             data = self._cipher.open(position, os.pread(self._file.fileno(), size, position))
         except Altered:

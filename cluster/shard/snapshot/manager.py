@@ -156,6 +156,10 @@ class SnapshotsHost(Protocol):
         """Return the positions of the open readers of the committed log."""
         ...
 
+    def needed_index(self) -> Index | None:
+        """Return the index after which the log is to be kept, however long it grows."""
+        ...
+
     def transfer(self, to: NodeId | None, reason: str) -> NodeId: ...
     def maybe_accept_snapshot(self, sender: NodeId, snapshot: Snapshot) -> bool:
         """Return whether the node could start from the manifest `snapshot`. Reports `sender` otherwise."""
@@ -839,6 +843,8 @@ class ShardSnapshots:
             for position in self._host.reader_positions()
             if position.index >= first_index - 1 and self._behind(position) <= bytes_max
         ]
+        if (index := self._host.needed_index()) is not None and index >= first_index - 1:
+            needed.append(index)
         if needed and self._has_space_for_next():
             up_to = min(up_to, *needed)
         if up_to >= first_index:

@@ -38,7 +38,7 @@ def check_effects(
     lasting: dict[int, set[tuple[int, bytes]]] = {}  # for each source whose copy is being replaced
     for words, _ in cut_whole(effects) or ():
         name = words[0].lower()
-        if name == b"spublish" and words[1].startswith(CHANNEL_PREFIX):
+        if name == b"spublish" and words[1].startswith(CHANNEL_PREFIX) and b"/" not in words[1]:
             number, fields = msgpack.unpackb(words[2], use_list=False)
             source, position = sources[number], Position(*fields)
             last[number] = _part(data_of(db), source.has_key)

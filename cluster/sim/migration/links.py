@@ -5,7 +5,6 @@ affect these links, so a deposed primary keeps receiving its source's stream.
 """
 
 import random
-from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 
@@ -39,14 +38,14 @@ class SimLinks:
 class SimSpoolFile:
     def __init__(self, after: After) -> None:
         self._after = after
-        self._batches = deque[Sequence[CopyCommand]]()
+        self._batches = list[Sequence[CopyCommand]]()
 
     def append(self, commands: Sequence[CopyCommand], on_done: Callable[[OSError | None], None]) -> None:
         self._batches.append(commands)
         self._after(SPOOL_DELAY_US, partial(on_done, None))
 
-    def read_next(self, on_done: Callable[[Sequence[CopyCommand] | OSError], None]) -> None:
-        self._after(SPOOL_DELAY_US, partial(on_done, self._batches.popleft()))
+    def read(self, number: int, on_done: Callable[[Sequence[CopyCommand] | OSError], None]) -> None:
+        self._after(SPOOL_DELAY_US, partial(on_done, self._batches[number]))
 
     def close(self) -> None:
         self._batches.clear()

@@ -21,9 +21,9 @@ def test_batches_return_in_order_are_encrypted_and_leave_no_file(tmp_path):
         file = TemporarySpoolFile(tmp_path, lambda: 1 << 30)
         assert [await result_of(file.append, batch) for batch in BATCHES] == [None] * 3
         assert not list(tmp_path.iterdir()) and b"secret" not in os.pread(file._file.fileno(), 1 << 30, 0)
-        assert [await result_of(file.read_next) for _ in BATCHES[:2]] == BATCHES[:2]
+        assert [await result_of(file.read, number) for number in (0, 1, 0)] == [*BATCHES[:2], BATCHES[0]]
         file._file.truncate(file._file.tell() - 1)
-        assert (await result_of(file.read_next)).errno == errno.EIO
+        assert (await result_of(file.read, 2)).errno == errno.EIO
         file.close()
 
     asyncio.run(run())

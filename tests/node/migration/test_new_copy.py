@@ -1,15 +1,20 @@
 """A shard keeps its complete copy of a source until a new one has arrived, and serves no incomplete one."""
 
 import errno
+from types import SimpleNamespace
 
 import pytest
 
-from azimuth.cluster.migration import connection
+from azimuth.cluster.migration import connection, logged_copy
 from azimuth.cluster.migration.link import ServerState
 from azimuth.cluster.migration.record import State
 from azimuth.cluster.migration.status import Phase
+from azimuth.cluster.raft.messages import Entry, EntryKind
+from azimuth.cluster.search.queries.definitions import Definitions, Index
+from azimuth.cluster.shard.stream import HEADER_BYTES
 from azimuth.cluster.sim.migration.links import SimSpoolFile
-from tests.node.migration.sources import HALVES, HIGH, ID, LOW, OTHER_ID, FollowingWorld
+from azimuth.cluster.version import VERSION
+from tests.node.migration.sources import HALVES, HIGH, ID, LOW, OTHER_ID, FollowingWorld, encoded
 from tests.support.node_world import text, text_code
 
 SECOND = 1_000_000
@@ -91,7 +96,55 @@ def test_every_read_sees_one_of_the_two_copies_or_is_refused(on_replica):
     assert seen in ([[b"1", None], "LOADING", [None, b"1"]], ["LOADING", [None, b"1"]])
 
 
-def test_failover_while_keys_are_replaced_loses_no_key_of_both_copies():
+@pytest.mark.parametrize("failovers", [1, 2])
+@pytest.mark.parametrize("delay_us", range(0, 60_000, 7_000))
+def test_promotion_without_the_source_has_one_whole_copy_whenever_the_primary_fails(delay_us, failovers):
+    world = FollowingWorld().follow()
+    copying_again(world, [*KEYS, "{b}new"]).events.on_copy_finished([], 0, has_keys=True)
+    for _ in range(failovers):
+        world.run(delay_us)
+        world.fail_over()
+    assert world.ask("promote", "first", SECOND, force=True) == ""
+    assert count(world, *KEYS) == 20 and count(world, "{b}gone", "{b}new") == 1
+    migration = world.primary().node.migration
+    assert not migration.incomplete_reason and migration.needed_index is None
+
+
+def test_next_primary_finishes_the_switch_and_continues_the_stream_after_the_new_copy():
+    world = FollowingWorld().follow()
+    replacing(world)
+    world.run(3_000)
+    assert all(it.node.migration.needed_index for it in world.members.values())
+    world.fail_over()
+    position = world.link().position
+    assert (position.replication_id, position.offset, position.logged_after) == (ID, 5_000, 0)
+    assert (count(world, *KEYS, "{b}new"), count(world, "{b}gone")) == (21, 0)
+
+
+def test_primary_that_lacks_the_logged_copy_leaves_it_to_another_member():
+    world = FollowingWorld().follow()
+    replacing(world)
+    world.run(3_000)
+    world.fail_over()
+    lacking = world.primary()
+    lacking.node.migration.close()
+    lacking.node.migration.read_copy = lambda channel, after: iter(())
+    world.run_until(lambda: world.primary() is not lacking)
+    assert world.link().position.offset == 5_000
+
+
+def test_end_of_a_copy_is_read_back_from_its_pieces(monkeypatch):
+    monkeypatch.setattr(logged_copy, "BATCH_BYTES", 3)
+    indexes = Definitions({b"i": Index(((b"SCHEMA", b"f", b"TAG"),))}, {b"alias": b"i"})
+    end = connection.CopyEnd(ID, 7, [b"code"], 2, True, indexes, ["something"])
+    commands = encoded(*logged_copy.commands_to_log(b"channel", end))
+    entry = Entry(index=2, term=1, kind=EntryKind.EFFECTS, payload=bytes(HEADER_BYTES) + commands)
+    raft = SimpleNamespace(first_index=1, entries=lambda *_: [entry])
+    assert list(logged_copy.read_logged(raft, b"channel", 1, 2)) == [(), end]
+
+
+def test_failover_without_a_logged_copy_loses_no_key_of_both_copies(monkeypatch):
+    monkeypatch.setattr(logged_copy, "SINCE_VERSION", VERSION + 1)
     world = FollowingWorld().follow()
     replacing(world)
     world.run(3_000)
