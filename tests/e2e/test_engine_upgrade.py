@@ -98,6 +98,7 @@ def live_members(cluster):
     return set(map(int, call(cluster, "ZRANGE", "live", 0, -1)))
 
 
+@pytest.mark.feature("operate/upgrade")
 def test_upgrade_keeps_the_values_and_writes_that_the_new_engine_refuses(make_cluster, valkey90, tmp_path):
     cluster = make_cluster(engine=valkey90)
     call(cluster, "XADD", "events", "1-1", "body", VALUE)
@@ -135,6 +136,7 @@ def test_upgrade_of_redis_keeps_a_write_that_the_new_engine_does_not_know(make_c
     assert on_every_node(cluster, "HLEN", "hash") == [2] * 3
 
 
+@pytest.mark.feature("operate/upgrade")
 def test_upgrade_stops_at_its_first_node_while_clients_send_rejected_writes(make_cluster, valkey90):
     cluster = make_cluster(engine=valkey90)
     with adding_members(cluster, lambda number: HEXADECIMAL) as acknowledged:

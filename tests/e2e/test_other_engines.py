@@ -38,6 +38,7 @@ def has_entries(client, key):
 
 
 @pytest.mark.parametrize("kind", ENGINES)
+@pytest.mark.feature("install")
 def test_large_keys_move_with_all_their_state_while_they_are_written(make_cluster, kind):
     cluster, rng = make_cluster(shards=2, replicas=0, engine=binary_of(kind)), random.Random(1)
     with cluster.client(decode_responses=False) as client, ThreadPoolExecutor(1) as pool:
@@ -72,6 +73,7 @@ def test_large_keys_move_with_all_their_state_while_they_are_written(make_cluste
     ("old", "new", "shards"),
     [("valkey90", "valkey", 1), ("valkey", "valkey90", 2), ("redis8", "redis8", 2)],
 )
+@pytest.mark.feature("install")
 def test_snapshot_is_restored_on_another_engine(make_cluster, short_path, old, new, shards):
     source, store = make_cluster(replicas=0, engine=binary_of(old)), short_path / "store"
     with source.client(decode_responses=False) as client:
