@@ -42,7 +42,7 @@ MUTANTS = (
         file=PACKAGE + "source_reader.py",
         old="        position = Position(\n",
         new="        position = old._replace(\n",
-        test=NEW_COPY + "test_failover_while_keys_are_replaced_loses_no_key_of_both_copies",
+        test=NEW_COPY + "test_failover_without_a_logged_copy_loses_no_key_of_both_copies",
     ),
     Mutant(
         why="one source shard's FLUSHALL deletes the keys of the others",
