@@ -44,6 +44,7 @@ class NodeSettings:
         self.records: dict[NodeId, SettingsRecord] = {}
         self._cluster_id = platform.topology.cluster_id
         self._addressed = set(self.ids)
+        admin.learn(node for node in platform.topology.nodes if node.id not in admin.addresses)  # added since
 
     def survey(self) -> None:
         """Ask all nodes, including those that are missing from a stale cluster.toml."""
