@@ -132,6 +132,10 @@ class SettlementCheck:
         """Record that `limit` applies to a client now, and until the time `until_us` if that is later."""
         self._applied_us[node, address, limit] = max(until_us, self.sim.world.now)
 
+    def on_connected(self, node: NodeId, address: str) -> None:
+        """Forget why `node` gave up an earlier connection from `address`, which the client closed first."""
+        self._stated.pop((node, address), None)
+
     def on_connection_ended(self, node: NodeId, address: str, noticed_us: int) -> None:
         self._lost_us.setdefault((node, address), []).append(noticed_us)
 
