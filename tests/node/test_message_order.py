@@ -1,7 +1,10 @@
 """With several shards, a publisher gets its reply when every shard has its message, so none is overtaken."""
 
+from dataclasses import replace
+
 import pytest
 
+from azimuth.cluster.front.session.outage_wait import REPLY_WAIT_US
 from azimuth.cluster.shard.routing.gossip import Publication
 from azimuth.cluster.sim.model import connection_commands, data
 from azimuth.cluster.sim.model.engine import ModelEngine
@@ -176,3 +179,12 @@ def test_reply_that_a_router_finds_in_the_log_waits_for_the_relay():
     deliver_publications(world)
     world.run(SECOND)
     assert publisher.replies == [0] and texts(client) == [b"x"]
+
+
+def test_publisher_gets_its_reply_before_its_library_retries_although_elections_are_slow(monkeypatch):
+    world = with_shards(2)
+    primary = world.primary()
+    raft = replace(primary.node.settings.raft, election_timeout_min_ms=500, election_timeout_max_ms=1000)
+    monkeypatch.setattr(primary.node, "settings", replace(primary.node.settings, raft=raft))
+    stop(world, SECOND_SHARD)
+    assert world.client(primary).call("PUBLISH", "news", "x", within_us=REPLY_WAIT_US + SECOND // 2) == 0

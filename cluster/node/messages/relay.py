@@ -22,6 +22,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
+from azimuth.cluster.front.session.outage_wait import REPLY_WAIT_US
 from azimuth.cluster.node.context import NodeContext
 from azimuth.cluster.node.part import Part
 from azimuth.cluster.raft.messages import Entry, EntryKind
@@ -99,8 +100,13 @@ class Relay(Part):
 
     @property
     def timeout_us(self) -> int:
-        """The time without a confirmation after which a shard's messages are given up."""
-        return TIMEOUT_US + 4000 * self._context.settings.raft.election_timeout_max_ms
+        """The time without a confirmation after which a shard's messages are given up.
+
+        Publishers wait that long, and a library that times out runs their script or transaction again. So the
+        time exceeds a client's usual wait only if the other shard could otherwise not elect a primary.
+        """
+        election_us = 1000 * self._context.settings.raft.election_timeout_max_ms
+        return min(TIMEOUT_US + 4 * election_us, max(REPLY_WAIT_US, TIMEOUT_US // 2 + 2 * election_us))
 
     @property
     def has_waiting(self) -> bool:
