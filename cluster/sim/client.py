@@ -555,6 +555,14 @@ class SimClient:
             read = pack([b"MULTI"]) + pack([b"GET", op.key.encode()])
             pending.data, pending.replies = read + pending.data + pack([b"EXEC"]), 4
 
+    def _subscribed_shards(self) -> list[ShardId]:
+        """Return the shards that may have subscribers of broadcasts. A router subscribes at the first one."""
+        sim = self.sim
+        is_direct = any(work.direct_clients for work in sim.config.workloads if work.kind == "broadcast")
+        if self.router is None or is_direct or sim.shards[0] in sim.owners.emptied_shards:
+            return [*sim.shards, *sim.owners.emptied_shards]
+        return [sim.shards[0]]
+
     def end_listening(
         self, listener: Listener, pending: Pending, result: Result, messages: list[bytes]
     ) -> None:
@@ -675,7 +683,8 @@ class SimClient:
             op.reply = self.sim.workload_of(op).understand(op, reply)
             if op.command == "PUBLISH" and self.sim.safety is not None:
                 message = op.key.encode(), str(op.argument).encode()
-                op.may_be_given_up = self.sim.safety.loss_reports.may_be_given_up(message)
+                reports = self.sim.safety.loss_reports
+                op.may_be_given_up = reports.may_be_given_up(message, self._subscribed_shards())
             self.sim.on_acknowledged(op, pending.shard)
         elif op.command == PIPELINE:
             op.reply = self.sim.workload_of(op).understand(op, pending.received)

@@ -297,6 +297,22 @@ def test_message_of_another_shard_may_not_be_late(monkeypatch):
     assert any("which had ended before" in one.text for one in Simulation(config).run().violations)
 
 
+def test_message_for_a_routers_subscriber_has_no_excuse_if_only_another_shard_misses_it(monkeypatch):
+    workloads = (WorkloadConfig("broadcast", 3, 20.0, keys=1),)
+    config = SimConfig(
+        1, shards=2, router=True, duration_us=5 * SECOND, op_timeout_us=8 * SECOND, workloads=workloads
+    )
+    on_publication = RelayPositions.on_publication
+
+    def only_at_first_shard(self, *args):
+        if self._context.shard.id == SHARD:
+            on_publication(self, *args)
+
+    monkeypatch.setattr(RelayPositions, "on_publication", only_at_first_shard)
+    history = Simulation(config).run().history
+    assert {op.may_be_given_up for op in history if op.client < 3} - {None} == {False}  # the routed clients
+
+
 # -- the cluster -------------------------------------------------------------------------------------------
 
 

@@ -75,7 +75,7 @@ class Op:
     result: Result = Result.DOUBT
     reply: object = None
     final: bool = False  # a read after all faults have ended; a write missing from it is lost
-    may_be_given_up: bool | None = None  # the relay of a PUBLISH to some shard; None if that is unknown
+    may_be_given_up: bool | None = None  # the relay of a PUBLISH to a shard with subscribers; None if unknown
 
     subscribed_us: int | None = None  # when a forwarder confirmed the subscription of a LISTEN
     unsubscribed_us: int | None = None  # when that LISTEN began to unsubscribe, if this was confirmed too

@@ -10,7 +10,7 @@ The check reads the committed entries and the messages between the nodes.
 """
 
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
@@ -68,10 +68,11 @@ class LossReports:
         for sender in self._senders_of(process):
             sender.promotions += 1
 
-    def may_be_given_up(self, message: tuple[bytes, bytes]) -> bool:
-        """Return whether a shard has not confirmed the acknowledged `message`, and a process has reported a
-        loss to that shard or has a cause to do so as the primary."""
+    def may_be_given_up(self, message: tuple[bytes, bytes], subscribed: Collection[ShardId]) -> bool:
+        """Return whether one of the shards `subscribed` has not confirmed the acknowledged `message`, and a
+        process has reported a loss to that shard or has a cause to do so as the primary."""
         shards = {shard for (_, shard), sender in self._senders.items() if message in sender.unconfirmed}
+        shards.intersection_update(subscribed)
         return any(
             sender.reports or (_serves(process) and sender.count_overdue(process.now_us()))
             for (process, shard), sender in self._senders.items()
