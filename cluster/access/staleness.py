@@ -13,7 +13,8 @@ delayed message, nor a paused process, nor a lagging log extends the limit.
    (operations.py).
 4. Users that require no login need no confirmation, so the shards of an open cluster are independent. Before
    the first shard requires logins, every other shard must have committed an *announcement* of that. From then
-   on the open users expire too, and only the first shard confirms them.
+   on the open users expire too, and only the first shard confirms them. If the change is then abandoned,
+   the first shard commits the open users again with the next version, which ends the announcement.
 
 front/session/stale_commands.py decides which commands a stale node refuses.
 """
@@ -45,9 +46,11 @@ class Staleness(Part):
         authority: ChangeAuthority,
         parameters: Parameters,
         on_change: Callable[[], None],
+        renew_users: Callable[[], None],
     ) -> None:
         """Start the limit now, because a node serves nothing until it has caught up with its own shard.
-        `on_change` is called when the node has become stale or current."""
+        `on_change` is called when the node has become stale or current. `renew_users` proposes the same users
+        with the next version."""
         settings, now_us = context.settings, context.host.now_us()
         elections_us = ELECTIONS_PER_LIMIT * 1000 * settings.raft.election_timeout_max_ms
         self.limit_us = max(settings.stale_after_us, elections_us)
@@ -55,6 +58,8 @@ class Staleness(Part):
         self._authority = authority
         self._parameters = parameters
         self._on_change = on_change
+        self._renew_users = renew_users
+        self._announcement_kept_us = now_us  # when this node last had no reason to end an announcement
         self._start_us = self._data_us = self._requested_us = now_us
         self._users_us = now_us if self._is_in_first_shard else now_us - self.limit_us
         self._open_us = now_us - self.limit_us  # when the cluster was last known to need no login
@@ -114,6 +119,7 @@ class Staleness(Part):
         bound to fail leaves them independent. A shard without slots and a leader is still being added.
         """
         context, authority = self._context, self._authority
+        self._announcement_kept_us = context.host.now_us()
         others = [it.id for it in context.topology.shards[1:]]
         others = [it for it in others if context.shard_map.slots_of(it) or context.primary_of(it)]
         answers = {
@@ -129,12 +135,21 @@ class Staleness(Part):
             authority.request(shard)
         return waiting
 
+    def _end_abandoned_announcement(self, now_us: int) -> None:
+        """Make the shards of an open cluster independent again, if no change follows an announcement."""
+        is_announced = self._context.users.is_open and not self._authority.is_always_open
+        if not (is_announced and self._context.is_primary and self._is_in_first_shard):
+            self._announcement_kept_us = now_us
+        elif now_us - self._announcement_kept_us >= self.limit_us // 2:
+            self._renew_users()
+
     # -- requests and answers --------------------------------------------------------------------------------
 
     def on_tick(self, now_us: int) -> None:
         context = self._context
         if context.users.has_caught_up and self._authority.is_always_open:
             self._open_us = now_us
+        self._end_abandoned_announcement(now_us)
         self._count_applied_answers()
         is_urgent = now_us + self.limit_us // 2 >= min(self._data_us + self.limit_us, self._users_expiry_us)
         if now_us - self._requested_us >= (RETRY_US if is_urgent else self.limit_us // REQUESTS_PER_LIMIT):

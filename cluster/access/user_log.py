@@ -1,5 +1,7 @@
 """Keeps the record of users in a shard's log, and applies each committed one to the node and its clients."""
 
+from dataclasses import replace
+
 from azimuth.cluster.access.acl import Access
 from azimuth.cluster.access.authority import ChangeAuthority
 from azimuth.cluster.access.tickets.service import Tickets
@@ -38,6 +40,12 @@ class UserLog:
         self._proposed = (self._context.raft.term, access.version)
         self._grant_missing_tickets()  # by the commit, this node may no longer be their issuer
         self._context.touch()
+
+    def renew(self) -> None:
+        """Propose the current users with the next version, unless this node cannot change them now."""
+        raft, access = self._context.raft, self._users.access
+        if raft.is_leader and raft.transferring_to is None and not self.why_no_change():
+            self.propose(replace(access, version=access.version + 1))
 
     def take_over(self, access: Access) -> None:
         """Propose the ACL users received from another node to this shard's log, if they are newer than the

@@ -311,6 +311,28 @@ def test_shard_that_is_cut_off_before_it_commits_the_announcement_prevents_login
     assert world.primary().node.users.is_open
 
 
+@pytest.mark.parametrize("fault", ["cut off shard", "killed command", "failover"])
+def test_open_cluster_outlasts_its_first_shard_after_an_abandoned_announcement(fault):
+    world = started(shards=2)
+    authority = world.primary().node._authority
+    announce = authority.announce_logins
+    if fault == "cut off shard":
+        authority.announce_logins = lambda: (cut_off_shard(world, "0002"), announce())
+        assert "no primary of shard 0002 confirms" in create_user(world)
+        world.heal()
+    else:
+        announce()
+    world.run(SECOND)
+    assert not world.primary("0002").node._authority.is_always_open
+    if fault == "failover":
+        world.crash(world.primary().id)
+    world.run(LIMIT_US)
+    assert world.primary().node.users.access == Access(version=1)
+    stop(world, "0001")
+    world.run(LIMIT_US + SECOND)
+    connected(world, world.primary("0002"), f"SET {key_of(world, '0002')} v")
+
+
 def test_cluster_that_is_opened_again_outlasts_its_first_shard():
     world = started(shards=2)
     assert not create_user(world) and not change_users(world, "acl apply", name=OPEN_ACCESS)
