@@ -129,9 +129,11 @@ def test_replica_has_the_counts_of_a_user_without_xclaim(pair, access, way):
 
 
 @pytest.mark.parametrize("access", ["~* +xreadgroup +eval", "~s +xreadgroup (~t +xclaim)"])
-def test_read_whose_counts_cannot_be_logged_is_refused(pair, access):
-    assert "grant the user +xclaim" in str(read_as(pair.primary, access))
-    assert counts(pair.primary) == [1, 1, 1]
+def test_user_whose_counts_cannot_be_logged_still_reads_and_cannot_claim(pair, access):
+    engine = pair.primary
+    ((key, entries),) = read_as(engine, access)
+    assert (key, [entry[0] for entry in entries]) == (b"s", [b"1-0", b"2-0", b"3-0"])
+    assert engine.call(*b"ACL DRYRUN reader XCLAIM s g c 0 1".split()) != b"OK"
 
 
 @pytest.mark.parametrize("access", ["~t +xreadgroup", "~* +get"])

@@ -1,6 +1,6 @@
 -- XCLAIM with JUSTID leaves the delivery count of an entry as it is, and logs it. An entry without fields has
 -- been deleted: the read has not counted it, and XCLAIM would remove it. XAUTOCLAIM does the same for one
--- entry. access/acl_rules.py lets most other users run XCLAIM here, and the read of the rest is refused.
+-- entry. access/acl_rules.py lets most other users run XCLAIM here, and the rest only read.
 -- A read of pending entries never waits, so BLOCK, which Redis 7.0 refuses in scripts, is left out.
 -- luacheck: read globals each_option option_name
 include('../options.lua')
@@ -20,10 +20,6 @@ local function rewrite(run, words, alone)
     local key = tostring(words[at])
     if option_name(words[at + count]) ~= '>' then
       claims[key] = may('xclaim', key) or may('xautoclaim', key)
-      if not claims[key] and redis.acl_check_cmd(unpack(call)) then
-        return nil, 'NOPERM To give all replicas the same delivery counts, this XREADGROUP also runs \z
-          XCLAIM: grant the user +xclaim and write access to the key'
-      end
     end
   end
   local reply = run(unpack(call))
