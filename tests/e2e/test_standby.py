@@ -1,5 +1,6 @@
 """A standby cluster: one Azimuth follows another with `azimuth replication`."""
 
+import hashlib
 import shutil
 import threading
 from collections import Counter
@@ -13,9 +14,11 @@ import redis
 
 from azimuth.cluster.backups.commands.catalog import no_report
 from azimuth.cluster.backups.commands.restore import bulk_load
+from azimuth.cluster.types import NodeId
 from tests.e2e.copies import links, url_of
+from tests.e2e.small_logs import SmallLogs
 from tests.support.importing import import_file
-from tests.support.programs import azimuth_json, run_azimuth
+from tests.support.programs import azimuth_json, free_port, run_azimuth
 from tests.support.running_cluster import NO_RETRY, REDIS_ERRORS, RunningCluster
 from tests.support.stock_engine import stock_engine, valkey_binary
 from tests.support.waiting import DEADLINE_S, wait_until
@@ -25,6 +28,14 @@ pytestmark = [pytest.mark.e2e, pytest.mark.nightly]
 MakeCluster = Callable[..., RunningCluster]
 PASSWORD = "a-password-of-this-test"
 KEYS = 40
+COPIED_KEYS = 40_000
+# The second generation has other values in all keys, and shares only half of its keys with the first.
+WRITE_GENERATION = b"""
+local count, generation = tonumber(ARGV[1]), tonumber(ARGV[2])
+local first = generation * count / 2
+for number = 0, first - 1 do redis.call('DEL', number) end
+for number = first, first + count - 1 do redis.call('SET', number, generation .. redis.sha1hex(number)) end
+"""
 
 
 def contents(client: Any) -> dict[str, object]:
@@ -204,3 +215,38 @@ def test_standby_resumes_after_a_power_cut_and_keeps_what_older_disks_lack(
         write("forgotten")
     azimuth_json(source, "parameters", "set", "min-replicas-to-write", "0")
     write("accepted")
+
+
+@pytest.mark.feature("operate/regions")
+def test_next_primary_finishes_the_switch_to_a_new_copy_without_the_source(tmp_path: Path) -> None:
+    port = free_port()
+    options = f"--bind 127.0.0.1 --port {port} --repl-backlog-size 16kb --repl-diskless-sync-delay 0"
+    write = b"EVAL", WRITE_GENERATION, b"0", b"%d" % COPIED_KEYS
+
+    def is_loading(node: NodeId) -> bool:
+        with redis.Redis(*standby.address(node), retry=NO_RETRY, socket_timeout=DEADLINE_S) as client:
+            try:
+                client.get("0")
+            except redis.BusyLoadingError:
+                return True
+        return False
+
+    settings = {"election_timeout_ms": (1500, 3000)}
+    with SmallLogs(tmp_path / "standby", plain=True, options=settings) as standby:
+        with stock_engine(valkey_binary(), *options.split()) as engine, engine.connect() as source:
+            source.call(*write, b"0")
+            azimuth_json(standby, "replication", "start", f"redis://127.0.0.1:{port}", "--wait")
+            old = standby.primary()
+            for command in ([b"MULTI"], [b"CLIENT", b"KILL", b"TYPE", b"replica"], [*write, b"1"], [b"EXEC"]):
+                source.call(*command)
+            wait_until(lambda: is_loading(old), "the new copy replaces the keys")
+            standby.kill_az(standby.az_of(old))
+        new = standby.primary(but=old)
+        azimuth_json(standby, "replication", "promote", "--force")
+
+        assert azimuth_json(standby, "replication", "status")["incomplete_data"] is None
+        assert standby.events(new, "following_copied") and standby.events(new, "log_compacted")
+        keys = [b"%d" % number for number in range(COPIED_KEYS // 2, COPIED_KEYS * 3 // 2)]
+        with standby.node_client(new) as client:
+            assert client.dbsize() == COPIED_KEYS
+            assert client.mget(keys) == [b"1" + hashlib.sha1(key).hexdigest().encode() for key in keys]
