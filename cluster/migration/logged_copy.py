@@ -5,7 +5,7 @@ published on a secret channel like a position marker (record.py). Every member k
 `Position.logged_after` on, as long as its disk has room.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final
 
 import msgpack
@@ -33,10 +33,13 @@ def commands_to_log(channel: bytes, part: Part) -> Iterator[Sequence[bytes]]:
         yield b"SPUBLISH", channel, data[at : at + 4 * BATCH_BYTES]
 
 
-def read_logged(raft: RaftNode, channel: bytes, after: int, last: int) -> Iterator[Part]:
+def read_logged(
+    raft: RaftNode, channel: bytes, after: int, last: int, expect_work: Callable[[int], None]
+) -> Iterator[Part]:
     """Yield the parts of the copy on `channel` in the committed entries that follow `after`, up to `last`. A
-    batch may be empty, so that no step reads much. Ends early if the entries are compacted."""
-    unpacker = msgpack.Unpacker(max_buffer_size=0)
+    batch may be empty, so that no step reads much. Ends early if the entries are compacted. `expect_work`
+    gets the size of an incomplete value, which the next piece may cause to be copied in one step."""
+    unpacker, fed_bytes = msgpack.Unpacker(max_buffer_size=0), 0
     while raft.first_index - 1 <= after < last:
         entries = raft.entries(Index(after + 1), Index(min(last, after + SLICE_ENTRIES_MAX)), BATCH_BYTES)
         after = entries[-1].index
@@ -44,6 +47,8 @@ def read_logged(raft: RaftNode, channel: bytes, after: int, last: int) -> Iterat
             if entry.kind is EntryKind.EFFECTS and channel in entry.payload:
                 for words in commands_in(entry.payload):
                     if words[:2] == [b"SPUBLISH", channel]:
+                        fed_bytes += len(words[2])
+                        expect_work(fed_bytes - unpacker.tell())
                         unpacker.feed(words[2])
         yield ()
         yield from map(_decoded, unpacker)

@@ -74,7 +74,7 @@ class Migration(Part):
         self._pass_effects = pass_effects
         self._shard_version = shard_version
         self._transfer = transfer
-        self._left_copy = 0  # the `logged_after` of the last copy for which this node has given up leadership
+        self._left_copies = set[int]()  # the `logged_after` of each copy for which this node has failed over
         self._engine: Engine | None = None
         self._is_import_mode = False
         self._applier: Applier | None = None
@@ -120,6 +120,11 @@ class Migration(Part):
         its engine refuses them, which may last for ever."""
         is_stuck = self._applier is None or self._applier.problem
         return not is_stuck and any(reader.is_replacing for reader in self._readers)
+
+    @property
+    def _is_leaving_copy(self) -> bool:
+        """Whether a failover is under way after which the next primary may finish the switch to a copy."""
+        return self._context.replica.draining_to is not None and self.needed_index is not None
 
     @property
     def needed_index(self) -> Index | None:
@@ -475,7 +480,7 @@ class Migration(Part):
         `decide` returns None if there is nothing to change, or raises. It is also called before the readers
         are stopped, so that a refused request does not interrupt a copy.
         """
-        while self._is_changing or (first is None and self.is_replacing):
+        while self._is_changing or (first is None and (self.is_replacing or self._is_leaving_copy)):
             yield
         if decide() is None:
             return
@@ -650,6 +655,18 @@ class Migration(Part):
         failure = next((reader.failure for reader in self._readers if reader.failure), "")
         if failure and not self.is_replacing:
             self._stop(failure)
+        elif not any(reader.is_replacing for reader in self._readers):
+            self._leave_unfinished_copies()
+
+    def _leave_unfinished_copies(self) -> None:
+        """Fail over, once for each logged copy to which the readers could not switch. Another member may
+        still have its entries, or room for it."""
+        positions = [reader.position for reader in self._readers]
+        unfinished = {it.logged_after for it in positions if it.logged_after and not it.replication_id}
+        if not unfinished <= self._left_copies:
+            with suppress(ValueError):  # no other member can take over yet
+                self._transfer(None, "new_copy")
+                self._left_copies |= unfinished
 
     def _poll_requests(self) -> None:
         for entry in list(self._requests):
@@ -677,14 +694,8 @@ class Migration(Part):
         )
 
     def read_copy(self, channel: bytes, after: int) -> Iterator[logged_copy.Part]:
-        return logged_copy.read_logged(self._context.raft, channel, after, self._context.replica.stream.index)
-
-    def leave_copy_to_another(self, after: int) -> None:
-        """Fail over, once for each copy: this node has lost its entries or has no room for it."""
-        if self._left_copy != after:
-            self._left_copy = after
-            with suppress(ValueError):  # no other member can take over
-                self._transfer(None, "new_copy")
+        last = self._context.replica.stream.index
+        return logged_copy.read_logged(self._context.raft, channel, after, last, self.expect_work)
 
     def libraries_of_other_sources(self, number: int) -> Collection[bytes]:
         return {name for one in self._readers if one.number != number for name in one.position.libraries}

@@ -57,7 +57,6 @@ class SourceReaderHost(Protocol):
     def on_indexes_changed(self) -> None: ...
     def index_for_copy(self) -> int: ...
     def read_copy(self, channel: bytes, after: int) -> Iterator[Part]: ...
-    def leave_copy_to_another(self, after: int) -> None: ...
 
 
 class SourceReader:
@@ -275,7 +274,7 @@ class SourceReader:
             yield from self._give_up_position()
             end = yield from self._receive(connection, self._apply_copied)
         else:
-            with closing(Spool(self._links.new_spool_file(), self._host.wake)) as spool:
+            with self._new_spool() as spool:
                 try:
                     if (end := (yield from self._receive(connection, spool.append))) is not None:
                         yield from self._log_copy(spool, end)
@@ -288,6 +287,9 @@ class SourceReader:
         connection.written_offset = offset
         yield from self._applier.exclusively(self._finish_copy(end))
         return True
+
+    def _new_spool(self) -> closing[Spool]:
+        return closing(Spool(self._links.new_spool_file(), self._host.wake, self._host.expect_work))
 
     def _receive(
         self, connection: Connection, store: Callable[[Sequence[CopyCommand]], Iterator[None]]
@@ -333,7 +335,7 @@ class SourceReader:
             return
         self._phase, after = Phase.REPLACING, self.position.logged_after
         channel = self._host.record.copy_channel(self.number, self.position)
-        with closing(Spool(self._links.new_spool_file(), self._host.wake)) as spool, suppress(SpoolFailed):
+        with self._new_spool() as spool, suppress(SpoolFailed):
             for part in self._host.read_copy(channel, after):
                 if isinstance(part, CopyEnd):
                     yield from self._replace_keys(spool, part)
@@ -344,8 +346,6 @@ class SourceReader:
                 self._host.wake()
                 yield
         self._phase = Phase.CONNECTING
-        if not self.position.replication_id:
-            self._host.leave_copy_to_another(after)
 
     def _replace_keys(self, spool: Spool, end: CopyEnd) -> Iterator[None]:
         """Delete the keys that the complete copy in `spool` lacks, and overwrite the others."""

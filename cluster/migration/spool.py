@@ -18,11 +18,15 @@ class Spool:
     """The batches of one copy, and the set of their keys. The methods that wait are generators, and raise
     SpoolFailed."""
 
-    def __init__(self, file: SpoolFile, wake: Callable[[], None]) -> None:
+    def __init__(self, file: SpoolFile, wake: Callable[[], None], expect_work: Callable[[int], None]) -> None:
+        """Begin an empty copy. `expect_work` gets the size of a command before that is encoded or decoded,
+        which delays the node's heartbeats even in another thread."""
         self.batches = 0
         self.close = file.close
         self._file = file
         self._wake = wake
+        self._expect_work = expect_work
+        self._costs = list[int]()  # of each batch's last command, which alone can be large
         # A set of the keys themselves could take as much memory as the data.
         self._digests = defaultdict[bytes, bytearray](bytearray)
 
@@ -35,11 +39,15 @@ class Spool:
             bucket, digest = _digest(database, key)
             self._digests[bucket] += digest
         start: Callable[[Callable[[OSError | None], None]], None] = partial(self._file.append, commands)
+        self._costs.append(commands[-1].cost)
+        self._expect_work(self._costs[-1])
         yield from self._wait(start)
         self.batches += 1
 
     def read(self, number: int) -> Generator[None, None, Sequence[CopyCommand]]:
+        self._expect_work(self._costs[number])
         commands: Sequence[CopyCommand] = yield from self._wait(partial(self._file.read, number))
+        self._expect_work(self._costs[number])  # for the caller, because the disk may have been slow
         return commands
 
     def _wait[T](self, start: Callable[[Callable[[T | OSError], None]], None]) -> Generator[None, None, T]:

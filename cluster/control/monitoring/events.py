@@ -34,6 +34,7 @@ _FAILOVER_REASONS: Final = {
     "cannot_accept": "the primary cannot accept connections",
     "clock_skew": "the primary's clock disagrees with those of the other members",
     "no_snapshot": "the primary has no snapshot for a member that needs one",
+    "new_copy": "the primary cannot finish the switch to a new copy of its source",
 }
 # The messages for a shard that follows another server, with the fields of the log line.
 _FOLLOWING: Final = {

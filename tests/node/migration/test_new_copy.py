@@ -6,9 +6,10 @@ from types import SimpleNamespace
 import pytest
 
 from azimuth.cluster.migration import connection, logged_copy
-from azimuth.cluster.migration.link import ServerState
+from azimuth.cluster.migration.link import CopyCommand, ServerState
 from azimuth.cluster.migration.record import State
 from azimuth.cluster.migration.status import Phase
+from azimuth.cluster.node.grace import Grace
 from azimuth.cluster.raft.messages import Entry, EntryKind
 from azimuth.cluster.search.queries.definitions import Definitions, Index
 from azimuth.cluster.shard.stream import HEADER_BYTES
@@ -133,6 +134,52 @@ def test_primary_that_lacks_the_logged_copy_leaves_it_to_another_member():
     assert world.link().position.offset == 5_000
 
 
+def fail_over_while_two_sources_replace_their_keys(world):
+    """Crash the primary while both sources have mixed keys. Returns the indexes that their copies follow."""
+    keys = KEYS, [key.replace(LOW, HIGH) for key in KEYS]
+    for number in (0, 1):
+        link = world.link(number)
+        link.copy(*keys[number])
+        world.run_until(lambda link=link: link.acknowledged == link.offset)
+        link.events.on_broken("connection reset")
+    links = [world.link(0), world.link(1)]
+    for link, its_keys in zip(links, keys, strict=True):
+        link.begin_copy(its_keys, offset=5_000)
+    world.run(SECOND // 4)
+    for link in links:
+        link.events.on_copy_finished([], 0, has_keys=True)
+        world.run(5_000)
+    migration = world.primary().node.migration
+    world.run_until(lambda: all(position.is_mixed for position in migration.record.positions))
+    indexes = [position.logged_after for position in migration.record.positions]
+    assert len(set(indexes)) == 2
+    world.fail_over()
+    return indexes
+
+
+def test_failovers_end_if_no_member_has_the_logged_copies_of_two_sources(monkeypatch):
+    monkeypatch.setattr(logged_copy, "read_logged", lambda *_: iter(()))
+    world = FollowingWorld(HALVES).follow()
+    fail_over_while_two_sources_replace_their_keys(world)
+    world.run(3 * SECOND)
+    term = world.primary().node.raft.term
+    world.run(3 * SECOND)
+    assert world.primary().node.raft.term == term and world.link().position.is_mixed
+
+
+def test_primary_that_lacks_one_of_two_logged_copies_leaves_it_to_another_member():
+    world = FollowingWorld(HALVES).follow()
+    _, lost = fail_over_while_two_sources_replace_their_keys(world)
+    lacking = world.primary().node.migration
+    lacking.close()
+    read_copy = lacking.read_copy
+    lacking.read_copy = lambda channel, after: iter(()) if after == lost else read_copy(channel, after)
+    assert world.ask("promote", "first", SECOND, force=True) != ""
+    world.run_until(lambda: world.primary().node.migration is not lacking)
+    assert world.ask("promote", "first", SECOND, force=True) == ""
+    assert world.call("DBSIZE") == 40 and not world.primary().node.migration.incomplete_reason
+
+
 def test_end_of_a_copy_is_read_back_from_its_pieces(monkeypatch):
     monkeypatch.setattr(logged_copy, "BATCH_BYTES", 3)
     indexes = Definitions({b"i": Index(((b"SCHEMA", b"f", b"TAG"),))}, {b"alias": b"i"})
@@ -140,7 +187,30 @@ def test_end_of_a_copy_is_read_back_from_its_pieces(monkeypatch):
     commands = encoded(*logged_copy.commands_to_log(b"channel", end))
     entry = Entry(index=2, term=1, kind=EntryKind.EFFECTS, payload=bytes(HEADER_BYTES) + commands)
     raft = SimpleNamespace(first_index=1, entries=lambda *_: [entry])
-    assert list(logged_copy.read_logged(raft, b"channel", 1, 2)) == [(), end]
+    assert list(logged_copy.read_logged(raft, b"channel", 1, 2, lambda size: None)) == [(), end]
+
+
+def test_large_value_is_announced_before_each_step_that_copies_it(monkeypatch):
+    size, steps = 3 << 20, []
+    monkeypatch.setattr(Grace, "expect", lambda grace, cost: cost >= size and steps.append("announce"))
+    world = FollowingWorld().follow()
+
+    def record(owner, name):
+        function = getattr(owner, name)
+        monkeypatch.setattr(owner, name, lambda *args: (steps.append(name), function(*args))[1])
+
+    link = copying_again(world, [])
+    record(SimSpoolFile, "append")
+    record(SimSpoolFile, "read")
+    record(logged_copy, "_decoded")
+    link.events.on_copy_commands([CopyCommand(0, b"large", [b"SET", b"large", bytes(size)])], size)
+    link.events.on_copy_finished([], 0, has_keys=True)
+    world.run_until(lambda: world.primary().node.migration.record.positions[0].is_mixed)
+    assert steps[:4] == ["announce", "append", "announce", "read"]
+    steps.clear()
+    world.fail_over()
+    assert world.link().position.offset == 5_000 and "_decoded" in steps
+    assert steps[steps.index("_decoded") - 1] == "announce"
 
 
 def test_failover_without_a_logged_copy_loses_no_key_of_both_copies(monkeypatch):
