@@ -127,7 +127,6 @@ class Connection:
         self.process: SimProcess | None = machine.process
         self._wait: PipelineWait | None = None
         if self._settlement is not None and self.process is not None:
-            self._settlement.on_connected(machine.id, self._address)
             self._wait = self._settlement.waits[machine.id, self._address] = PipelineWait(self.process)
         self.open = True
         self._has_sent = False

@@ -63,7 +63,9 @@ class Closing:
         if reason is not self.reason:
             self.reason = reason
             log = self._host.server_state.client_errors.log
-            log.debug(EVENT, address=client.address, reason=reason.name.lower())
+            log.debug(
+                EVENT, address=client.address, reason=reason.name.lower(), upstream=bool(client.farewell)
+            )
         answers_rest = manner in (Manner.REFUSE_REST, Manner.SERVE_REST)
         is_blocked = manner is not Manner.SERVE_REST and self._is_blocked
         if at_once or is_blocked or manner is Manner.AT_ONCE or (answers_rest and not self._is_forwarded):

@@ -132,10 +132,6 @@ class SettlementCheck:
         """Record that `limit` applies to a client now, and until the time `until_us` if that is later."""
         self._applied_us[node, address, limit] = max(until_us, self.sim.world.now)
 
-    def on_connected(self, node: NodeId, address: str) -> None:
-        """Forget why `node` gave up an earlier connection from `address`, which the client closed first."""
-        self._stated.pop((node, address), None)
-
     def on_connection_ended(self, node: NodeId, address: str, noticed_us: int) -> None:
         self._lost_us.setdefault((node, address), []).append(noticed_us)
 
@@ -147,8 +143,9 @@ class SettlementCheck:
             self.subscriptions[node, address] = request
 
     def _on_log_event(self, node: NodeId, event: str, fields: dict[str, object]) -> None:
-        """Record the reason for which `node` has given up on a client."""
-        if event == closing.EVENT:
+        """Record the reason for which `node` has given up on a client. The same client may also reach the node
+        through a forwarder, which is another connection with the same address."""
+        if event == closing.EVENT and not fields.get("upstream"):
             address, reason = str(fields["address"]), CloseReason[str(fields["reason"]).upper()]
             self._stated.setdefault((node, address), []).append((self.sim.world.now, reason))
             self._sample_own_state(node, address)
