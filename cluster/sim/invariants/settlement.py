@@ -143,7 +143,7 @@ class SettlementCheck:
             self.subscriptions[node, address] = request
 
     def _on_log_event(self, node: NodeId, event: str, fields: dict[str, object]) -> None:
-        """Record the reason for which `node` has given up on a client. The same client may also reach the node
+        """Record the reason for which `node` has given up on a client. The same client may also reach it
         through a forwarder, which is another connection with the same address."""
         if event == closing.EVENT and not fields.get("upstream"):
             address, reason = str(fields["address"]), CloseReason[str(fields["reason"]).upper()]
