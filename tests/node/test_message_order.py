@@ -119,6 +119,18 @@ def test_dead_shard_delays_publishers_once_and_no_other_client():
     assert publisher.call("PUBLISH", "news", "z", within_us=100_000) == 0
 
 
+def test_planned_failover_does_not_wait_long_for_a_dead_shard():
+    world = with_shards(2)
+    stop(world, SECOND_SHARD)
+    old = world.primary()
+    publisher, writer = world.client(old), world.client(old)
+    publisher.send("PUBLISH", "news", "x")
+    world.run(20_000)
+    old.node.transfers.start_on_request(None)
+    assert "MOVED" in str(writer.call("INCR", key_of(world, FIRST)))
+    assert publisher.replies == [0] and world.primary() is not old
+
+
 @pytest.mark.parametrize("fails_over", [False, True])
 def test_message_that_was_given_up_does_not_arrive_behind_a_later_one(fails_over):
     world = with_shards(3)

@@ -276,7 +276,7 @@ def test_subscriber_in_cluster_mode_may_miss_no_message_while_no_role_changes(mo
     outcome = Simulation(config).run()
     assert outcome.violations == [] and outcome.marks["cluster_subscriber_checked"]
     monkeypatch.setattr(Subscriber, "on_messages", drop_some)
-    assert any("no role has changed" in it.text for it in Simulation(config).run().violations)
+    assert "although it stayed connected" in Simulation(config).run().violations[0].text
 
 
 def test_message_of_another_shard_may_not_be_late(monkeypatch):

@@ -11,7 +11,8 @@ A message's number is its offset in this shard's effect stream, so it is the sam
    messages are given up at once, and a second report covers those.
 4. A new primary also reports a loss if it no longer has the entries after that offset, for example because
    all members have restarted. If only a snapshot may have had such a message, the loss is `suspected`.
-5. A publisher's reply waits until its messages are confirmed or given up (publishers.py).
+5. A publisher's reply waits until its messages are confirmed or given up (publishers.py). They are given up
+   sooner during a planned failover, in which all clients wait for that reply.
 
 A script can commit messages faster than they can be sent. Sent all at once, they would delay the heartbeats
 and overflow the queue of a peer connection, so each turn of the event loop sends only some.
@@ -237,8 +238,10 @@ class Relay(Part):
             for shard in self._other_shards() if self._forgotten_end > self._checked else ():
                 self._report_loss(self._routes[shard], is_certain=self._forgotten_end > self._snapshot_end)
             self._schedule()
+        is_draining = self._waiting and self._context.replica.draining_to is not None
+        timeout_us = min(self.timeout_us, 3 * self._resend_us) if is_draining else self.timeout_us
         for shard, route in list(self._routes.items()):
-            is_overdue = now_us - route.progress_us >= self.timeout_us or route.size > UNCONFIRMED_BYTES_MAX
+            is_overdue = now_us - route.progress_us >= timeout_us or route.size > UNCONFIRMED_BYTES_MAX
             if route.unconfirmed and is_overdue:
                 self._report_loss(route, is_certain=True)
                 route.is_down = True

@@ -2,8 +2,9 @@
 
 docs/reference/messages.md has two causes, and each occurrence justifies one report by the same process:
 
-1. The process has relayed a message, and has received no confirmation from that shard within two seconds.
-   A second report covers the later messages, which it has given up at once.
+1. The process has relayed a message, and has received no confirmation from that shard within two seconds,
+   or within 600 ms if it is in a planned failover. A second report covers the later messages, which it has
+   given up at once.
 2. It has become the primary of a shard that already had data.
 
 The check reads the committed entries and the messages between the nodes.
@@ -24,6 +25,7 @@ from azimuth.cluster.sim.subjects.azimuth import AzimuthNode
 from azimuth.cluster.types import NodeId, ShardId
 
 CONFIRMATION_US: Final = 2_000_000
+CONFIRMATION_IN_FAILOVER_US: Final = 600_000
 _REPORTS: Final = (b"lost", b"suspected")
 
 
@@ -43,8 +45,12 @@ class _Sender:
     promotions: int = 0
     reports: int = 0  # the justified ones
 
-    def count_overdue(self, now_us: int) -> int:
-        return sum(now_us - since_us >= CONFIRMATION_US for since_us in self.unconfirmed.values())
+    def count_overdue(self, process: SimProcess) -> int:
+        is_failing_over = (
+            isinstance(process.node, AzimuthNode) and process.node.replica.draining_to is not None
+        )
+        latest_us = process.now_us() - (CONFIRMATION_IN_FAILOVER_US if is_failing_over else CONFIRMATION_US)
+        return sum(since_us <= latest_us for since_us in self.unconfirmed.values())
 
 
 class LossReports:
@@ -74,7 +80,7 @@ class LossReports:
         shards = {shard for (_, shard), sender in self._senders.items() if message in sender.unconfirmed}
         shards.intersection_update(subscribed)
         return any(
-            sender.reports or (_serves(process) and sender.count_overdue(process.now_us()))
+            sender.reports or (_serves(process) and sender.count_overdue(process))
             for (process, shard), sender in self._senders.items()
             if shard in shards
         )
@@ -91,7 +97,7 @@ class LossReports:
         sender, now_us = self._senders[process, shard_of(to)], process.now_us()
         if isinstance(message, Gossip):
             for number in _numbers(message, *_REPORTS):
-                causes = min(2 * sender.count_overdue(now_us), len(sender.unconfirmed)) + sender.promotions
+                causes = min(2 * sender.count_overdue(process), len(sender.unconfirmed)) + sender.promotions
                 if (process.id, number) not in self._justified and sender.reports < causes:
                     self._justified.add((process.id, number))
                     sender.reports += 1
