@@ -38,7 +38,7 @@ class Feed:
         key_filter: KeyFilter,
         start: Now | int | Token,
     ) -> None:
-        self._cluster_id, self._filter = launcher.topology.cluster_id, key_filter
+        self._launcher, self._cluster_id, self._filter = launcher, launcher.topology.cluster_id, key_filter
         self._wait_until_s = float("-inf")
         self._logs = NodeLogs(launcher, login)
         try:
@@ -103,6 +103,11 @@ class Feed:
                 if now_s < self._wait_until_s:
                     time.sleep(ARCHIVE_POLL_S)
                     return []
+            if self._archive is None and _archive_of(self._launcher, self._logs) is not None:
+                message = (
+                    f"the nodes no longer have those changes ({gone}), but the cluster now has an archive"
+                )
+                raise AzimuthError(f"{message}: start the command again from its last token") from None
             start = "now" if earliest_ms is None else time_text(earliest_ms)
             advice = (
                 "" if self._archive else ". `azimuth snapshot schedule --archive-days` keeps changes for days"
