@@ -61,7 +61,8 @@ STATEMENTS = [
         [
             size(ledger.RECORDED_REPLY_BYTES_MAX),
             size(ledger.UNLOGGED_BYTES_MAX),
-            size(ledger.UNLOGGED_WRITE_BYTES_MAX),
+            size(ledger.WRITE_REPLY_BYTES_MAX),
+            size(ledger.IDLE_WRITE_BYTES_MAX),
         ],
     ),
     ("exactly-once", "- The log has grown", [size(record_search.SEARCH_BYTES_MAX)]),

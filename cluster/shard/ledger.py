@@ -36,14 +36,16 @@ TAG: Final = "completions"  # of the RECORD entries
 SESSION_KEY_BYTES: Final = 16
 RECORDED_REPLY_BYTES_MAX: Final = 512 << 10  # a larger reply to a read is not recorded, as it can run again
 UNLOGGED_BYTES_MAX: Final = 8 << 20  # neither is a reply to a read while this much waits for the next entry
-# The replies to writes are all recorded, because a popped element is in no other place than its reply.
-WRITE_REPLY_BYTES_MAX: Final = 70 << 20  # unless one does not fit into an entry (batcher.py)
-UNLOGGED_WRITE_BYTES_MAX: Final = 16 << 20  # or its connection has ended, so that no budget counts it
+# The replies to writes are all recorded, because a popped element is in no other place than its reply. They
+# wait for their commit too, so the clients' memory budget limits them. There are two exceptions.
+WRITE_REPLY_BYTES_MAX: Final = 70 << 20  # a larger one does not fit into an entry (batcher.py)
+IDLE_WRITE_BYTES_MAX: Final = 16 << 20  # of those without effects, which are delivered without a commit
 PART_BYTES_TARGET: Final = 16 << 20  # of one RECORD entry
 SPLIT_VERSION: Final = 8  # the first that reads `CONTINUED`
 SHORT_REPLY_BYTES: Final = 256  # a reply of at most this size is always recorded
 REPLY_LOST: Final = Executed("The command ran, but its reply was too large to keep. Do not repeat it").resp()
 _HEAD: Final = struct.Struct("<16sQi")
+_SIZE_MAX: Final = (1 << 31) - 1  # in `_HEAD`
 
 
 class Marker(IntEnum):
@@ -68,11 +70,11 @@ class CommandId(NamedTuple):
     number: int
 
 
-def recordable_bytes(waiting_bytes: int, writes: bool) -> int:
-    """Return the size of the largest reply that is kept for its record while `waiting_bytes` of others wait,
-    even if its connection has ended. `writes` is whether its command may write."""
+def recordable_bytes(waiting_bytes: int, write_bytes_max: int) -> int:
+    """Return the size of the largest reply that is kept for its record while `waiting_bytes` of others wait.
+    `write_bytes_max` limits them all together if its command may write, and is 0 otherwise."""
     for_read = min(RECORDED_REPLY_BYTES_MAX, UNLOGGED_BYTES_MAX - waiting_bytes)
-    return max(SHORT_REPLY_BYTES, UNLOGGED_WRITE_BYTES_MAX - waiting_bytes if writes else for_read)
+    return max(SHORT_REPLY_BYTES, for_read, write_bytes_max - waiting_bytes)
 
 
 def shortened_reply(reply: bytes) -> bytes:
@@ -98,7 +100,7 @@ def split_records(body: bytes, *, may_split: bool) -> Iterator[bytes]:
         return
     part, size = list[bytes](), 0
     for command, outcome in decode_records(body):
-        bytes_max = WRITE_REPLY_BYTES_MAX if may_split else recordable_bytes(size, writes=True)
+        bytes_max = recordable_bytes(0 if may_split else size, WRITE_REPLY_BYTES_MAX)
         if isinstance(outcome, bytes) and len(outcome) > bytes_max:
             record = encode_record(command, shortened_reply(outcome))
         else:
@@ -141,8 +143,6 @@ class Ledger(Protocol):
     def has_running(self) -> bool: ...
     @property
     def hold(self) -> Hold: ...
-    @property
-    def needs_python_log(self) -> bool: ...
     def set_hold(self, hold: Hold, /) -> None: ...
     def may_span(self, offset: Offset, /) -> bool: ...
     def reset(self, offset: Offset, /) -> None: ...
@@ -172,8 +172,6 @@ class _Record(NamedTuple):
 
 class PythonLedger:
     """The ledger of a node without a native path."""
-
-    needs_python_log = False  # whether C must not propose the next entries, because it lacks their replies
 
     def __init__(self) -> None:
         self.cut = Offset(0)  # the newest offset at which an entry may end
@@ -253,7 +251,8 @@ class PythonLedger:
             self._lost.append(command)
             self._blocked += 1
         elif outcome is not None:
-            if not writes and len(outcome) > recordable_bytes(self.unlogged_bytes, writes=False):
+            bytes_max = _SIZE_MAX if end > self.cut else IDLE_WRITE_BYTES_MAX
+            if len(outcome) > recordable_bytes(self.unlogged_bytes, bytes_max if writes else 0):
                 outcome = shortened_reply(outcome)
             self._add(_Record(command, self.cut, end, encode_record(command, outcome)))
         self._running -= 1

@@ -836,8 +836,6 @@ class ShardReplica:
         """
         if not self._allows_handoff or len(self.gate) or not self.batcher.can_hand_off:
             return None
-        if self.ledger.needs_python_log:
-            return None
         self.gate.is_clean = is_clean
         return self.batcher.hand_off()
 

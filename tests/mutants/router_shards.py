@@ -26,8 +26,8 @@ MUTANTS = (
     Mutant(
         why="the log lacks the large element that a pop has removed",
         file="cluster/shard/ledger.py",
-        old="waiting_bytes if writes else for_read",
-        new="waiting_bytes if False else for_read",
+        old="for_read, write_bytes_max - waiting_bytes)",
+        new="for_read)",
         test=NO_REPEATS + "test_pop_keeps_its_large_element_in_a_failover",
     ),
     Mutant(

@@ -7,6 +7,7 @@ import pytest
 from azimuth.cluster import native
 from azimuth.cluster.shard.ledger import (
     CONTINUED,
+    IDLE_WRITE_BYTES_MAX,
     RECORDED_REPLY_BYTES_MAX,
     REPLY_LOST,
     SHORT_REPLY_BYTES,
@@ -127,18 +128,27 @@ def test_replies_beyond_the_size_limits_are_replaced() -> None:
     assert outcomes_before(both, 1_000) == [REPLY_LOST, *[largest] * fitting, REPLY_LOST, error]
 
 
+def test_replies_to_writes_without_effects_are_limited() -> None:
+    both, reply = BothLedgers(), b"+" * (IDLE_WRITE_BYTES_MAX * 2 // 3)
+    both.reset(10)
+    both.start(3, 0)
+    for number, end in enumerate((10, 10, 20), 1):
+        both.finish(CommandId(b"k" * 16, number), reply, end, True)
+    assert [one == reply or one for one in outcomes_before(both, 20)] == [True, REPLY_LOST, True]
+
+
 @pytest.mark.parametrize("sizes", [(7 << 20,) * 4, (20 << 20, 5)])
-def test_replies_to_writes_are_kept_and_split_only_if_all_members_can_read_that(sizes) -> None:
+def test_replies_to_writes_are_kept_and_split_only_if_all_members_can_read_that(sizes, monkeypatch) -> None:
+    monkeypatch.setattr("azimuth.cluster.shard.ledger.WRITE_REPLY_BYTES_MAX", 20 << 20)
     both, replies = BothLedgers(), [b"+" * size for size in sizes]
     both.start(len(replies), 0)
     for number, reply in enumerate(replies, 1):
         both.finish(CommandId(b"k" * 16, number), reply, 10, True)
-    assert both.core.ledger.needs_python_log
     body = both.take_records(10)
-    assert not both.core.ledger.needs_python_log
     parts = list(split_records(body, may_split=True))
     assert [part.startswith(CONTINUED) for part in parts] == [True, False]
     assert b"".join(part.removeprefix(CONTINUED) for part in parts) == body
     assert [outcome for _, outcome in decode_records(body)] == replies
     [whole] = split_records(body, may_split=False)
-    assert len(whole) < 16 << 20 and REPLY_LOST in whole
+    kept = [outcome != REPLY_LOST for _, outcome in decode_records(whole)]
+    assert kept == [True, True, False, False][: len(sizes)]

@@ -54,6 +54,20 @@ def test_pop_keeps_its_large_element_in_a_failover(kind, size, monkeypatch):
     assert client.call("LRANGE", key, 0, -1) == [b"next"]
 
 
+@every_forwarder
+def test_value_above_the_size_of_a_command_reaches_its_client_in_a_failover(kind, monkeypatch):
+    setup, piece = Forwarding(kind, monkeypatch), b"x" * (6 << 20)
+    client = setup.client()
+    for _ in range(3):
+        client.call("APPEND", setup.key, piece)
+    client.replies.clear()
+    commit_without_reply(setup, client, ("GETDEL", setup.key))
+    setup.world.run(6 * SECOND)  # large work delays the next election (node/grace.py)
+    assert setup.client().call("EXISTS", setup.key) == 0
+    setup.crash_primary()
+    assert [reply == piece * 3 or reply[:40] for reply in outcomes(client, 1)] == [True]
+
+
 def fill_lists(setup: Forwarding, values: list[bytes]) -> list[RouterClient]:
     """Push each value to a list of its own, and return a client for each."""
     for number, value in enumerate(values):
@@ -153,6 +167,21 @@ def test_large_reply_is_recorded_although_its_connection_has_ended(kind, size, i
     client.send_all(*commands)
     assert outcomes(client, len(commands)) == expected
     assert client.call("LRANGE", key, 0, -1) == [b"next"]
+
+
+@pytest.mark.parametrize("kind", FOLLOWERS)
+@pytest.mark.parametrize("budget_mb", [512, 32])
+def test_replies_to_a_connection_that_has_ended_are_recorded_within_the_budget(kind, budget_mb, monkeypatch):
+    setup = break_links_before_large_reply(monkeypatch, kind)
+    key, client, value = setup.key, setup.client(), b"x" * (7 << 20)
+    node = setup.world.primary().node
+    node.clients.memory_budget.bytes_max = node._recorder.commands.budget_bytes = budget_mb << 20
+    for _ in range(5):
+        setup.client().call("RPUSH", key, value)
+    client.send_all(*[("LPOP", key)] * 5)
+    replies = [reply == value or reply[:40] for reply in outcomes(client, 5)]
+    assert replies[:2] == [True, True] and replies[4] == (budget_mb == 512 or "EXECUTED")
+    assert client.call("EXISTS", key) == 0
 
 
 @every_forwarder

@@ -71,9 +71,13 @@ class Completion:
 class NumberedCommands:
     """The numbered commands on all of a node's Python lanes."""
 
-    def __init__(self, ledger: Callable[[], Ledger], on_progress: Callable[[], None]) -> None:
-        """Start without commands. `on_progress` is called when the ledger may have a new cut."""
+    def __init__(
+        self, ledger: Callable[[], Ledger], on_progress: Callable[[], None], budget_bytes: int
+    ) -> None:
+        """Start without commands. `on_progress` is called when the ledger may have a new cut. The replies to
+        writes whose connection has ended are charged to no client, so `budget_bytes` limits them."""
         self.ledger = ledger
+        self.budget_bytes = budget_bytes
         self.on_progress = on_progress
         self.unfinished: Counter[bytes] = Counter()  # by the key of their connection
         self.blocked: dict[CommandId, None] = {}
@@ -106,7 +110,7 @@ class LaneCompletions:
         self._unsent: list[tuple[object, Completion]] = []
         self._sent: deque[tuple[object, Completion]] = deque()
         self._answered: deque[tuple[object, Completion]] = deque()
-        self._answered_bytes = 0  # of the replies since the last offset that fit into a record
+        self._answered_bytes = 0  # of the replies since the last offset
         self._held_until = 0
 
     def __bool__(self) -> bool:
@@ -148,7 +152,8 @@ class LaneCompletions:
         """Return the size up to which the reply for `receiver` can be recorded, or 0 if it gets no record."""
         if not self._sent or receiver is not self._sent[0][0]:
             return 0
-        return recordable_bytes(self._answered_bytes, self._sent[0][1].writes)
+        waiting_bytes = self._answered_bytes + self._all.ledger().unlogged_bytes
+        return recordable_bytes(waiting_bytes, self._all.budget_bytes if self._sent[0][1].writes else 0)
 
     def on_reply_begun(self, receiver: object | None) -> None:
         """Record that the reply for `receiver` has begun to arrive. None stands for any receiver."""
@@ -156,8 +161,8 @@ class LaneCompletions:
             self._wake(self._sent[0][1])
 
     def on_reply(self, receiver: object, reply: bytes) -> None:
-        if bytes_max := self.recordable_bytes(receiver):
-            self._answered_bytes += len(reply) if len(reply) <= bytes_max else 0
+        if self._sent and receiver is self._sent[0][0]:
+            self._answered_bytes += len(reply)
             _, completion = self._sent.popleft()
             self._wake(completion)
             self._answered.append((receiver, completion))

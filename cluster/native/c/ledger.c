@@ -120,16 +120,16 @@ static const char REPLY_LOST[] =
 
 Slice ledger_lost_reply(void) { return (Slice){REPLY_LOST, sizeof REPLY_LOST - 1}; }
 
-bool ledger_can_record(size_t size, size_t waiting, bool writes) {
-    return size <= SHORT_REPLY_BYTES || (writes && waiting + size <= UNLOGGED_WRITE_BYTES_MAX) ||
+bool ledger_can_record(size_t size, size_t waiting, size_t write_bytes_max) {
+    return size <= SHORT_REPLY_BYTES || waiting + size <= write_bytes_max ||
            (size <= RECORDED_REPLY_BYTES_MAX && waiting + size <= UNLOGGED_BYTES_MAX);
 }
 
 void ledger_add_reply(Ledger *ledger, const CommandId *id, Slice head, Slice rest, uint64_t end,
                       bool writes) {
-    size_t size = head.size + rest.size;
+    size_t size = head.size + rest.size, bytes_max = end > ledger->cut ? INT32_MAX : IDLE_WRITE_BYTES_MAX;
     const char *ending = "";
-    if (!ledger_can_record(size, buffer_size(&ledger->records), writes)) {
+    if (!ledger_can_record(size, buffer_size(&ledger->records), writes ? bytes_max : 0)) {
         bool is_error = (head.size > 0 ? head : rest).data[0] == '-';
         size = is_error ? SHORT_REPLY_BYTES - 2 : 0;
         head.size = head.size < size ? head.size : size;

@@ -164,13 +164,13 @@ static void on_reply(Front *front, Lane *lane, size_t size, int64_t now_us) {
 
 /* Drop the scanned part of the next reply, of which `size` bytes are in the lane and whose client has gone. A numbered
    command keeps what its record needs. Returns the number of dropped bytes. */
-static size_t discard_unneeded(Lane *lane, size_t size, bool is_complete) {
+static size_t discard_unneeded(const Front *front, Lane *lane, size_t size, bool is_complete) {
     Replies *replies = &lane->replies;
     Reply *reply = reply_at(lane, replies->answered);
     char *text = lane_text(lane, lane->scanned);
-    size_t scanned = is_complete ? size : lane->scan.position;
+    size_t scanned = is_complete ? size : lane->scan.position, budget = 8 * front->memory_limits.spare_bytes;
     bool is_recorded = reply->progress != PROGRESS_NONE && !reply->is_discarded;
-    if (is_recorded && ledger_can_record(size, replies->kept_bytes, reply->writes)) {
+    if (is_recorded && ledger_can_record(size, replies->kept_bytes + buffer_size(&front->ledger.records), reply->writes * budget)) {
         replies->kept_bytes += is_complete ? size : 0;
         return 0;
     }
@@ -210,7 +210,7 @@ void lane_on_replies(Front *front, Lane *lane, int64_t now_us) {
         size_t arrived = is_complete ? size : (size_t)(end - lane->scanned);
         if (arrived >= LARGE_REPLY_BYTES && lane->state != LANE_GREETING &&
             !reply_charge(front, reply_at(lane, replies->answered), arrived)) {
-            size_t discarded = discard_unneeded(lane, arrived, is_complete);
+            size_t discarded = discard_unneeded(front, lane, arrived, is_complete);
             end -= discarded;
             size = arrived - discarded;
         }

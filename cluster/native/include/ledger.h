@@ -10,7 +10,7 @@ enum {
     SESSION_KEY_BYTES = 16,
     RECORDED_REPLY_BYTES_MAX = 512 << 10,
     UNLOGGED_BYTES_MAX = 8 << 20,
-    UNLOGGED_WRITE_BYTES_MAX = 16 << 20,
+    IDLE_WRITE_BYTES_MAX = 16 << 20,
     SHORT_REPLY_BYTES = 256,
 };
 
@@ -49,7 +49,7 @@ bool ledger_may_span(const Ledger *ledger, uint64_t offset);
 void ledger_start(Ledger *ledger, uint32_t running, uint32_t blocked);
 void ledger_wake(Ledger *ledger); /* counts a blocked command as running */
 /* Return whether a reply of `size` bytes is recorded in full while `waiting` bytes of others wait. */
-bool ledger_can_record(size_t size, size_t waiting, bool writes);
+bool ledger_can_record(size_t size, size_t waiting, size_t write_bytes_max); /* 0 for a read */
 /* Return the error that is recorded instead of a larger reply. */
 Slice ledger_lost_reply(void);
 /* Record a reply, which consists of `head` and `rest`. The command has ended at or before the offset `end`.

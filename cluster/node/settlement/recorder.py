@@ -24,7 +24,8 @@ class Recorder(Part):
     """The driver of the ledger: it sends the probes, and passes new cuts on to the log and the lanes."""
 
     def __init__(self, context: NodeContext, wake_native_path: Callable[[], None]) -> None:
-        self.commands = NumberedCommands(lambda: context.ledger, self.advance_soon)
+        budget_bytes = context.settings.client_budget_bytes
+        self.commands = NumberedCommands(lambda: context.ledger, self.advance_soon, budget_bytes)
         self._context = context
         self._wake_native_path = wake_native_path
         self._is_scheduled = False
