@@ -10,6 +10,7 @@ from azimuth.cluster.errors import ClusterDown, NoPermission, ReplyError
 from azimuth.cluster.front.clients.client_state import Client
 from azimuth.cluster.front.commands.scripts import Scripts
 from azimuth.cluster.front.lanes.lane import ClientLane, Receiver, ScriptReply
+from azimuth.cluster.front.lanes.lane_completions import Completion
 from azimuth.cluster.front.protocol.channel_patterns import matches
 from azimuth.cluster.front.protocol.command_table import CommandSpec
 from azimuth.cluster.front.protocol.resp import Command, encode_integer
@@ -19,7 +20,9 @@ from azimuth.cluster.node.context import NodeContext
 from azimuth.cluster.node.messages.confirmations import Confirmations
 from azimuth.cluster.node.messages.publishers import Publishers
 from azimuth.cluster.node.part import Part
+from azimuth.cluster.node.shard_version import ShardVersion
 from azimuth.cluster.shard.cross_shard_writes import CrossShardWrites
+from azimuth.cluster.shard.ledger import MAY_PUBLISH, SPLIT_VERSION, CommandId
 from azimuth.cluster.shard.routing.gossip import Publication
 from azimuth.cluster.shard.routing.slots import key_slot
 from azimuth.cluster.shard.uncommitted import KeysOf
@@ -39,11 +42,13 @@ class CrossShardEffects(Part):
         keys_of: KeysOf,
         on_executed: Callable[[str, str, Offset, Offset], None],
         confirmations: Confirmations,
+        shard_version: ShardVersion,
     ) -> None:
         """Start without pending work. `on_executed` gets the user, the address and the offsets of each
         executed script, for the log of flushes."""
         self._on_executed = on_executed
         self._confirmations = confirmations
+        self._shard_version = shard_version
         self._context = context
         self._sessions = sessions
         self._lanes = lanes
@@ -69,12 +74,15 @@ class CrossShardEffects(Part):
         lane: ClientLane,
         commands: Sequence[tuple[Command, CommandSpec]],
         scripts: Scripts,
+        completion: Completion | None,
     ) -> Receiver:
-        """Wrap the `receiver` of the reply to `commands`, if it must wait for the relay."""
+        """Wrap the `receiver` of the reply to `commands` and mark their record, if they may publish."""
         if not (self._context.is_primary and self.publishers.may_publish(commands, scripts)):
             return receiver
         if any(spec.name == "fcall" for _, spec in commands):
             self.publishers.read_libraries()
+        if completion is not None and self._shard_version.committed >= SPLIT_VERSION:
+            completion.command = CommandId(completion.command.key, completion.command.number | MAY_PUBLISH)
         return lane.as_publisher(receiver, self.relay.after_relay)
 
     def publish_from_replica(

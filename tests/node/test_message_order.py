@@ -17,7 +17,7 @@ from tests.node.subscribers import (
     texts,
 )
 from tests.router.router_world import WorldRouter
-from tests.support.node_world import Client, World
+from tests.support.node_world import Client, World, transport_of
 
 pytestmark = pytest.mark.ci
 
@@ -177,20 +177,36 @@ def test_planned_failovers_of_two_shards_answer_the_waiting_publishers_of_both()
     assert all(successor.node.is_primary for _, successor, _ in shards)
 
 
-def test_reply_that_a_router_finds_in_the_log_waits_for_the_relay():
+@pytest.mark.parametrize("way", ["command", "transaction", "script"])
+def test_reply_that_a_router_finds_in_the_log_waits_for_the_relay_only_behind_a_message(way, scripts_publish):
     world = with_shards(2)
-    publisher, client = WorldRouter(world).client(), subscriber(world, world.primary(SECOND_SHARD))
-    publisher.call("EXISTS", key_of(world, FIRST))
+    router, key = WorldRouter(world), key_of(world, FIRST)
+    publisher, other = router.client(), router.client()
+    client = subscriber(world, world.primary(SECOND_SHARD))
+    for one in (publisher, other):
+        one.call("EXISTS", key)
+        one.replies.clear()
+    *opening, last = {
+        "command": [("PUBLISH", "news", "x")],
+        "transaction": [("MULTI",), ("EXISTS", key), ("PUBLISH", "news", "x"), ("EXEC",)],
+        "script": [("EVAL", SCRIPT, 1, key, "unused", "x")],
+    }[way]
+    for command in opening:
+        publisher.call(*command)
     publisher.replies.clear()
+    for session in world.primary().node.clients.sessions.values():
+        transport_of(session).write = lambda data: None
     drop_publications(world)
-    publisher.send("PUBLISH", "news", "x")
+    publisher.send_all(last, ("INCR", f"{{{key}}}later"))
+    other.send("INCR", f"{{{key}}}other")
     world.run(100_000)
+    assert other.replies == [] and world.client(world.primary()).call("GET", f"{{{key}}}other") == b"1"
     world.crash(world.primary().id)
     world.run(SECOND + SECOND // 2)
-    assert publisher.replies == []
+    assert publisher.replies == [] and other.replies == [1]
     deliver_publications(world)
     world.run(SECOND)
-    assert publisher.replies == [0] and texts(client) == [b"x"]
+    assert publisher.replies == [[0, 0] if opening else 0, 1] and texts(client) == [b"x"]
 
 
 def test_publisher_gets_its_reply_before_its_library_retries_although_elections_are_slow(monkeypatch):

@@ -29,6 +29,7 @@ from azimuth.cluster.front.forwarding.identity import NodeIdentity
 from azimuth.cluster.front.forwarding.message_batches import BatchSource
 from azimuth.cluster.front.lanes.arrival_order import ArrivalOrder
 from azimuth.cluster.front.lanes.lane import Blocking, ClientLane, Receiver
+from azimuth.cluster.front.lanes.lane_completions import Completion
 from azimuth.cluster.front.lanes.lane_queue import LaneQueue
 from azimuth.cluster.front.lanes.reply_rewriting import Rewrite
 from azimuth.cluster.front.native.path import NativePath
@@ -161,9 +162,10 @@ class CrossShard(Protocol):
         lane: ClientLane,
         commands: Sequence[tuple[Command, CommandSpec]],
         scripts: Scripts,
+        completion: Completion | None,
     ) -> Receiver:
         """Wrap the recipient of the reply to `commands`, which a primary is about to submit on `lane`. If
-        they may publish, the reply then waits until the other shards have their messages."""
+        they may publish, the reply and `completion` wait until the other shards have their messages."""
         ...
 
     def script_receiver(self, receiver: Receiver, client: Client | None = None) -> Receiver:

@@ -213,7 +213,8 @@ class Sender:
         """Wrap `receiver` if the node must follow the command's messages or a script's writes."""
         if spec.name == "publish" or spec.name in command_sets.SCRIPTS:
             cross_shard, scripts = engine_of(self._host).cross_shard, self._host.server_state.scripts
-            receiver = cross_shard.publisher_receiver(receiver, lane, [(command, spec)], scripts)
+            completion = receiver if isinstance(receiver, Completion) else None
+            receiver = cross_shard.publisher_receiver(receiver, lane, [(command, spec)], scripts, completion)
         if spec.name not in command_sets.CHANGES_ANY:
             return receiver
         return engine_of(self._host).cross_shard.script_receiver(receiver, self._client)

@@ -451,7 +451,7 @@ class TransactionCommands:
         receiver = AfterExec(Rewritten(receiver, rewrites, queued), deferred, deferred_replies)
         if is_local:
             cross_shard, scripts = engine_of(self._host).cross_shard, self._host.server_state.scripts
-            receiver = cross_shard.publisher_receiver(receiver, lane, transaction.queued, scripts)
+            receiver = cross_shard.publisher_receiver(receiver, lane, transaction.queued, scripts, completion)
         if (transaction.has_script or transaction.changes_any) and is_local:
             receiver = engine_of(self._host).cross_shard.script_receiver(receiver, self._client)
         if completion is not None:

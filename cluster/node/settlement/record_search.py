@@ -12,7 +12,7 @@ from azimuth.cluster.front.settlement.protocol import NoReply, Outcome, Query
 from azimuth.cluster.raft import RaftNode
 from azimuth.cluster.raft.messages import Entry, EntryKind
 from azimuth.cluster.shard.envelope import decode_envelope
-from azimuth.cluster.shard.ledger import CONTINUED, TAG, Marker, decode_records
+from azimuth.cluster.shard.ledger import CONTINUED, MAY_PUBLISH, TAG, Marker, decode_records
 from azimuth.cluster.types import Index
 
 SEARCH_BYTES_MAX: Final = 128 << 20  # of entries; what is not found by then is in doubt
@@ -85,6 +85,7 @@ class RecordSearch:
     their effects must be committed. `unlogged` has the records that were not in the log before that."""
 
     def __init__(self, query: Query, raft: RaftNode, cache: RecordCache, unlogged: bytes) -> None:
+        self.has_publisher = False  # a command that was found may have published
         self._query = query
         self._raft = raft
         self._cache = cache
@@ -124,9 +125,10 @@ class RecordSearch:
     def _take(self, records: Records) -> None:
         """Keep the wanted outcomes. A connection's records are in order, and the query names all commands in
         flight. So any other record of the connection is older than all wanted ones."""
-        for number, outcome in reversed(records.of(self._query.key)):
-            if number not in self._wanted or outcome is Marker.WAITING:
+        for marked, outcome in reversed(records.of(self._query.key)):
+            if (number := marked & ~MAY_PUBLISH) not in self._wanted or outcome is Marker.WAITING:
                 self._is_complete = True
             else:
+                self.has_publisher |= marked != number
                 self._found.setdefault(number, NoReply.IN_DOUBT if isinstance(outcome, Marker) else outcome)
         self._is_complete |= len(self._found) == len(self._wanted)

@@ -8,7 +8,7 @@ An answer is final, because the lost connection can have no further effect:
 2. A ROLE command passes the reply gate. All effects so far are then committed, and this node still leads.
 3. Only then is the log searched.
 
-A reply from the log may be that of a publisher, so it waits for the relay (node/messages/publishers.py).
+An answer with the reply of a publisher waits for the relay (node/messages/publishers.py).
 """
 
 from collections.abc import Callable, Iterator
@@ -134,7 +134,7 @@ class SettlementService(Part):
             if tenure == self._tenure:
                 on_done(encode_outcomes(outcomes))
 
-        if any(isinstance(outcome, bytes) for outcome in outcomes):
+        if search.has_publisher:
             self._relay.after_relay(self._context.replica.stream.offset, answer)
         else:
             answer()

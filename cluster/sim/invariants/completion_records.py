@@ -19,7 +19,7 @@ import hiredis
 from azimuth.cluster.front.settlement.protocol import Query
 from azimuth.cluster.raft.messages import Entry, EntryKind
 from azimuth.cluster.shard.envelope import decode_envelope
-from azimuth.cluster.shard.ledger import REPLY_LOST, TAG, CommandId, Marker, decode_records
+from azimuth.cluster.shard.ledger import MAY_PUBLISH, REPLY_LOST, TAG, CommandId, Marker, decode_records
 from azimuth.cluster.shard.stream import HEADER_BYTES
 from azimuth.cluster.sim.model.parser import cut_whole
 from azimuth.cluster.types import ShardId, Subscribers
@@ -78,9 +78,9 @@ class CompletionRecords:
         term.unconfirmed.clear()
         if entry.kind is EntryKind.RECORD:
             envelope = decode_envelope(entry.payload)
-            for command, outcome in decode_records(
-                envelope.body if envelope and envelope.tag == TAG else b""
-            ):
+            body = envelope.body if envelope and envelope.tag == TAG else b""
+            for (key, number), outcome in decode_records(body):
+                command = CommandId(key, number & ~MAY_PUBLISH)
                 term.recorded.add(command)
                 marker = outcome if isinstance(outcome, Marker) else None
                 term.unconfirmed.append((command.key, _Record(entry.index, command.number, marker)))
