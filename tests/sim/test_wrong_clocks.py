@@ -133,7 +133,8 @@ def test_earliest_clock_serves_if_no_majority_agrees():
     play(script)
 
 
-def test_clock_that_is_behind_gives_way_to_one_that_the_dead_primary_has_confirmed():
+@pytest.mark.parametrize("jumps_again", [False, True])
+def test_clock_that_is_behind_gives_way_to_one_that_the_dead_primary_has_confirmed(jumps_again):
     def script(stage, primary):
         behind, right = stage.others(primary)
         stage.sim.faults.jump_wall([behind], -2 * HOUR)
@@ -143,6 +144,8 @@ def test_clock_that_is_behind_gives_way_to_one_that_the_dead_primary_has_confirm
         stage.cut(primary, right)
         assert ask(stage, primary, "SET", "latest", "1") == b"+OK\r\n"
         stage.kill(primary)
+        if jumps_again:  # then only `right` remembers the clock of the dead primary
+            stage.sim.faults.jump_wall([behind], -HOUR)
         stage.until(lambda: stage.raft(behind).is_leader, "the node with the newest log is elected")
         assert stage.primary(within_us=SECOND) is right
 
