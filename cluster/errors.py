@@ -151,6 +151,12 @@ class ExecAbort(ReplyError):
     code = "EXECABORT"
 
 
+class OutOfMemory(ReplyError):
+    """The shard has no memory or no disk space for the command (-OOM …)."""
+
+    code = "OOM"
+
+
 class ReadOnly(ReplyError):
     """A write without a key reached a replica (-READONLY …)."""
 

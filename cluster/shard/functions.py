@@ -12,7 +12,8 @@ and it is applied on all shards before it is answered.
 3. A library gets its run-time checks (front/protocol/lua.py) before LOAD or RESTORE reaches an engine. Stored
    libraries may lack some, so each primary *reviews* its own when it starts to serve, and when the shards or
    the engine's commands change. It reloads those that lack an edit, and FCALL waits meanwhile. If the engine
-   rejects the edited code, the library is disabled.
+   rejects the edited code, the library is disabled. If it lacks memory, the library's functions that may
+   write get that error, and each tick tries again.
 4. In a cluster of one shard, a change inside MULTI is executed by the engine as part of the transaction,
    and a review follows. With several shards it is requested after the transaction has been executed.
 """
@@ -27,7 +28,7 @@ from typing import Any, Final, Protocol
 
 import hiredis
 
-from azimuth.cluster.errors import Err
+from azimuth.cluster.errors import Err, OutOfMemory
 from azimuth.cluster.rdb.payload import libraries_in, with_libraries
 from azimuth.cluster.shard.routing.gossip import FunctionsChange
 from azimuth.cluster.shard.sequencer import (
@@ -62,7 +63,7 @@ class FunctionsHost(SequencerHost, Protocol):
         ...
 
     def on_route_changed(self) -> None:
-        """Handle a change of `ClusterFunctions.awaits_review`."""
+        """Handle a change of `ClusterFunctions.awaits_review` or `ClusterFunctions.refusals`."""
         ...
 
 
@@ -96,11 +97,19 @@ class ClusterFunctions(Sequencer):
         self._reviewed = self._is_reviewing = False
         self._review_number = 0  # a review ends when this changes
         self._changes_sent = 0
+        self.refusals: dict[
+            bytes, str
+        ] = {}  # the text of the engine's OOM error, by lower-case function name
 
     @property
     def awaits_review(self) -> bool:
         """Whether a library in the engine may lack its checks, so that FCALL must wait."""
         return not self._reviewed and self._host.library_editor() is not None
+
+    def check_call(self, name: bytes) -> None:
+        """Raise OutOfMemory if the function `name` may write, and there is no memory to add its checks."""
+        if text := self.refusals.get(name.lower()):
+            raise OutOfMemory(text)
 
     def set_shards(self, shards: Sequence[ShardId]) -> None:
         before = self._shards
@@ -207,16 +216,17 @@ class ClusterFunctions(Sequencer):
 
     def _discard_review(self) -> None:
         self._review_number += 1
-        self._reviewed = self._is_reviewing = False
+        self._reviewed, self._is_reviewing, self.refusals = False, False, {}
         if self.awaits_review:
             self._host.on_route_changed()
 
     def _review_if_due(self) -> None:
         """Reload the libraries that the editor changes, one per turn of the event loop."""
         edit, number, changes_sent = self._host.library_editor(), self._review_number, self._changes_sent
-        if self._reviewed or self._is_reviewing or edit is None or self._host.served_term() is None:
+        is_due = not self._reviewed or self.refusals
+        if not is_due or self._is_reviewing or edit is None or self._host.served_term() is None:
             return
-        libraries: list[dict[bytes, Any]] = []
+        libraries, refusals = list[dict[bytes, Any]](), dict[bytes, str]()
 
         def load(code: bytes, on_reply: OnReply) -> None:
             if changes_sent != self._changes_sent or self._host.served_term() is None:
@@ -225,9 +235,13 @@ class ClusterFunctions(Sequencer):
                 self._host.execute((b"FUNCTION", b"LOAD", b"REPLACE", code), on_reply)
 
         def on_loaded(library: dict[bytes, Any], reply: bytes) -> None:
+            flags = {one[b"name"]: one[b"flags"] for one in map(_as_map, library[b"functions"])}
             if number == self._review_number and _REJECTED.match(reply):
-                names = [_as_map(function)[b"name"] for function in library[b"functions"]]
-                load(self._host.disabled_library(library[b"library_code"], names), step)
+                load(self._host.disabled_library(library[b"library_code"], list(flags)), step)
+            elif reply.startswith(b"-OOM "):  # the other functions are as safe as with FCALL_RO
+                writing = (name.lower() for name in flags if b"no-writes" not in flags[name])
+                refusals.update(dict.fromkeys(writing, reply[5:-2].decode()))
+                step()
             else:
                 step(reply)
 
@@ -238,7 +252,7 @@ class ClusterFunctions(Sequencer):
             if reply[:1] == b"$":  # a library has been loaded
                 self._propagate_again()
             if reply[:1] == b"-" or not libraries:  # after an error such as BUSY, the next tick tries again
-                self._reviewed, self._is_reviewing = reply[:1] != b"-", False
+                self._reviewed, self._is_reviewing, self.refusals = reply[:1] != b"-", False, refusals
                 self._host.on_route_changed()
             elif (edited := edit((library := libraries.pop())[b"library_code"])) == library[b"library_code"]:
                 self._host.call_later(0, step)

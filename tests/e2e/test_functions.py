@@ -4,8 +4,9 @@ from collections.abc import Callable
 
 import pytest
 import redis
-from redis.exceptions import ResponseError
+from redis.exceptions import OutOfMemoryError, ResponseError
 
+from tests.support.programs import azimuth
 from tests.support.running_cluster import RunningCluster
 from tests.support.waiting import DEADLINE_S, wait_until
 
@@ -90,3 +91,36 @@ def test_change_interrupted_by_the_loss_of_both_primaries_completes_by_itself(
         cluster.launcher.kill([first, second])
         connection.disconnect()
     wait_until(lambda: answers(cluster, "half") == {"1"}, "the second shard has it, too")
+
+
+UNCHECKED = """#!lua name=unchecked
+local function run(keys, args) return redis.call(args[1], keys[1]) end
+redis.register_function{function_name='Reads', callback=run, flags={'no-writes'}}
+redis.register_function{function_name='Frees', callback=run, flags={'allow-oom'}}"""
+
+
+def test_function_runs_or_fails_at_once_if_its_library_cannot_be_reloaded_for_lack_of_memory(
+    make_cluster: MakeCluster,
+) -> None:
+    cluster = make_cluster(shards=1)
+    old = cluster.primary()
+    socket_path = cluster.launcher.node_directory(old) / "engine" / "engine.sock"
+    with at(cluster, old) as client, redis.Redis(unix_socket_path=str(socket_path)) as engine:
+        client.function_load(UNCHECKED.replace("unchecked", "checked").replace("name='", "name='Checked"))
+        engine.function_load(UNCHECKED)  # without its checks, as an earlier release has stored it
+        client.rpush("list", "a", "b", "c")
+    azimuth(cluster, "parameters", "set", "maxmemory", "1")
+    cluster.kill_az(cluster.az_of(old))
+    with at(cluster, cluster.primary(but=old)) as client:
+        assert client.fcall("reads", 1, "list", "LLEN") == 3
+        assert client.fcall("checkedfrees", 1, "list", "LPOP") == "a"
+        for _ in range(3):  # the native path learns a function from its first call
+            with pytest.raises(OutOfMemoryError, match="used memory > 'maxmemory'"):
+                client.fcall("fREES", 1, "list", "LPOP")
+        cluster.start_az(cluster.az_of(old))
+        azimuth(cluster, "parameters", "set", "maxmemory", "auto")
+        wait_until(
+            lambda: client.pipeline(False).fcall("frees", 1, "list", "LLEN").execute(False) == [2], "it runs"
+        )
+        with pytest.raises(ResponseError, match=r"(?i)refused|not allowed|not supported"):
+            client.fcall("frees", 1, "list", "SELECT")

@@ -7,7 +7,8 @@ from functools import partial
 
 import pytest
 
-from azimuth.cluster.front.protocol.resp import encode_array, encode_bulk, encode_command
+from azimuth.cluster.errors import OutOfMemory
+from azimuth.cluster.front.protocol.resp import encode_array, encode_bulk
 from azimuth.cluster.rdb.payload import libraries_in, with_libraries
 from azimuth.cluster.shard import functions, sequencer
 from azimuth.cluster.shard.functions import ClusterFunctions
@@ -88,7 +89,9 @@ class Place:
                 return b"$%d\r\n%b\r\n" % (len(dump), dump)
             case b"LIST", b"WITHCODE":
                 listed = [*map(encode_bulk, (b"library_code", self.library or b"", b"functions"))]
-                listed.append(encode_array([encode_command([b"name", b"f"])]))
+                listed.append(
+                    encode_array([encode_array([*map(encode_bulk, (b"name", b"f", b"flags")), b"*0\r\n"])])
+                )
                 return encode_array([encode_array(listed)] if self.library else [])
             case b"RESTORE", dump, b"FLUSH":
                 self.restored += 1
@@ -460,7 +463,7 @@ def test_new_primary_holds_functions_until_it_has_edited_its_libraries_without_o
     world = World()
     world.loses = lambda message: True
     node = world.nodes[shard]
-    node.library, node.editor, node.error = b"old", bytes.upper, b"-OOM\r\n"
+    node.library, node.editor, node.error = b"old", bytes.upper, b"-BUSY a script runs\r\n"
     world.run_idle(2_000_000)
     assert node.functions.awaits_review
     node.error = b""
@@ -468,6 +471,25 @@ def test_new_primary_holds_functions_until_it_has_edited_its_libraries_without_o
     while node.functions.awaits_review:
         world.run(1_000)
     assert node.library == b"OLD"
+
+
+def test_function_is_refused_until_there_is_memory_to_reload_its_library(monkeypatch) -> None:
+    world = World()
+    first = world.nodes[SHARDS[0]]
+    first.library, first.editor, engine = b"old", bytes.upper, first.engine
+    monkeypatch.setattr(
+        first, "engine", lambda words: b"-OOM full\r\n" if b"LOAD" in words else engine(words)
+    )
+    for _ in range(3):
+        world.run_idle(TICK_US)
+        assert not first.functions.awaits_review
+        first.functions.check_call(b"other")
+        with pytest.raises(OutOfMemory, match=r"^full$"):
+            first.functions.check_call(b"F")
+    monkeypatch.undo()
+    world.run_idle(TICK_US)
+    first.functions.check_call(b"f")
+    assert first.library == b"OLD"
 
 
 def test_library_that_cannot_be_loaded_with_its_edits_is_disabled() -> None:

@@ -2,17 +2,11 @@
 
 from typing import Final, NamedTuple
 
-from azimuth.cluster.errors import ReplyError
+from azimuth.cluster.errors import OutOfMemory
 from azimuth.cluster.front.protocol.command_sets import SCRIPTS
 from azimuth.cluster.front.protocol.command_table import CommandSpec
 
 _LOGGED_MESSAGES: Final = frozenset({"publish", "spublish"})
-
-
-class DiskFull(ReplyError):
-    """The shard has no disk space for more data. Clients know the code from `maxmemory`."""
-
-    code = "OOM"
 
 
 class DiskRefusal(NamedTuple):
@@ -23,10 +17,10 @@ class DiskRefusal(NamedTuple):
 
 
 def check_disk_space(spec: CommandSpec, refusal: DiskRefusal, *, may_write: bool) -> None:
-    """Raise DiskFull if `refusal` applies to the command of `spec`."""
+    """Raise OutOfMemory if `refusal` applies to the command of `spec`."""
     if not refusal.reason:
         return
     if "denyoom" in spec.flags or spec.name in _LOGGED_MESSAGES:
-        raise DiskFull(f"command not allowed, because {refusal.reason}")
+        raise OutOfMemory(f"command not allowed, because {refusal.reason}")
     if refusal.includes_scripts and may_write and spec.name in SCRIPTS:
-        raise DiskFull(f"only read-only scripts (EVAL_RO, FCALL_RO) are allowed, because {refusal.reason}")
+        raise OutOfMemory(f"only read-only scripts (EVAL_RO, FCALL_RO) are allowed, because {refusal.reason}")

@@ -556,6 +556,9 @@ class Clients(Part):
     def holds_functions(self) -> bool:
         return self.is_primary and self._context.functions.awaits_review
 
+    def check_function(self, name: bytes) -> None:
+        self._context.functions.check_call(name)
+
     def has_unfenced_commands(self) -> bool:
         """Return whether the engine may still run commands whose client or lane has gone."""
         return self._lane_loss is not None or self.lanes.has_abandoned
@@ -1024,6 +1027,7 @@ class Clients(Part):
     def native_policy(self) -> Policy:
         """Derive from the node's state which commands the native path may run."""
         context, replica = self._context, self._context.replica
+        checks_functions = self.holds_functions or bool(context.functions.refusals)
         return Policy(
             holds_commands=context.installing
             or not context.users.lanes_open
@@ -1038,7 +1042,7 @@ class Clients(Part):
             or bool(self.monitors)
             or self.logs_all,  # the native path can record only some commands for SLOWLOG
             holds_writes=bool(self.write_refusal or self.disk_refusal.reason) and self.is_primary,
-            holds_scripts=context.moves.busy or self.cross_shard.has_found_strays or self.holds_functions,
+            holds_scripts=context.moves.busy or self.cross_shard.has_found_strays or checks_functions,
             holds_listings=bool(self.foreign_slots.in_listings),
             holds_publishers=self.cross_shard.relay.is_full,
             may_be_busy=self.may_be_busy,
