@@ -124,6 +124,22 @@ MUTANTS = (
         test=ORDER_TESTS + "test_message_does_not_overtake_an_acknowledged_one_of_another_shard",
     ),
     Mutant(
+        why="a publisher's reply from the log does not wait for the other shards",
+        file="cluster/node/settlement/record_search.py",
+        old="self.has_publisher |= marked != number",
+        new="pass",
+        test="tests/node/test_message_order.py::"
+        "test_reply_that_a_router_finds_in_the_log_waits_for_the_relay_only_behind_a_message",
+    ),
+    Mutant(
+        why="every reply from the log waits for the other shards",
+        file="cluster/node/settlement/service.py",
+        old="if search.has_publisher:",
+        new="if True:",
+        test="tests/node/test_message_order.py::"
+        "test_reply_that_a_router_finds_in_the_log_waits_for_the_relay_only_behind_a_message",
+    ),
+    Mutant(
         why="a relayed message overtakes an earlier one that the network has lost",
         file=POSITIONS,
         old="if publication.previous > (position or 0):",

@@ -28,7 +28,7 @@ MUTANTS = (
         file="cluster/shard/ledger.py",
         old="for_read, write_bytes_max - waiting_bytes)",
         new="for_read)",
-        test=NO_REPEATS + "test_pop_keeps_its_large_element_in_a_failover",
+        test=NO_REPEATS + "test_pop_keeps_its_large_element_in_a_failover[524288-plain_router-python]",
     ),
     Mutant(
         why="MGET returns its values in the order of the parts",

@@ -2,7 +2,8 @@
 
     .venv/bin/python -m tests.stored.record 0.8.0
 
-It writes NAME.tar.xz and NAME.json, which has the expected contents. It needs Linux and GNU tar.
+It writes NAME.tar.xz and NAME.json, which has the expected contents, and also the entries of entries.py.
+It needs Linux and GNU tar.
 Never record a release again, and keep no code here for earlier ones.
 """
 
@@ -26,6 +27,7 @@ from azimuth.cluster.control.local.up import DEFAULT_AZS, free_base_port
 from azimuth.cluster.live.router import TemporaryRouter
 from tests.e2e.point_in_time import pass_a_second
 from tests.stored.contents import ADMIN, CLUSTER, CLUSTERS, MASTER_KEYS, PASSWORDS, SNAPSHOT, read_contents
+from tests.stored.entries import ENTRIES, encode_entries
 from tests.support.programs import AZIMUTH
 from tests.support.running_cluster import RunningCluster
 from tests.support.stock_engine import stock_engine, valkey_binary
@@ -196,3 +198,5 @@ def _json_with_a_line_for_each_key(value: object, indent: str = "") -> str:
 if __name__ == "__main__":
     (release,) = sys.argv[1:]
     Recorder().record(release)
+    ENTRIES.mkdir(exist_ok=True)
+    (ENTRIES / f"{release}.json").write_text(encode_entries())
