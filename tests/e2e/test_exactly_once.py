@@ -13,6 +13,8 @@ from azimuth.cluster.shard.ledger import CONTINUED, REPLY_LOST
 from tests.compat.lost_commands import Call, Forwarder, Lost, servers_behind, wrong_outcomes
 from tests.compat.write_examples import FLUSHES, SECOND_TAG, Examples, blocking_commands, write_commands
 from tests.support.modules import needs_modules
+from tests.support.running_cluster import NO_RETRY
+from tests.support.waiting import DEADLINE_S
 
 pytestmark = [pytest.mark.e2e, needs_modules]
 
@@ -82,7 +84,7 @@ def test_log_has_the_replies_of_pops_that_exceed_one_entry_together(make_cluster
     cluster = make_cluster(shards=1, plain=True, election_timeout_ms=(2_000, 4_000))
     follower = min(set(cluster.launcher.node_ids()) - {cluster.primary()})
     values = [bytes([65 + number]) * (2 << 20) for number in range(20)]
-    with redis.Redis(*cluster.address(follower)) as client:
+    with redis.Redis(*cluster.address(follower), retry=NO_RETRY, socket_timeout=DEADLINE_S) as client:
         for value in values:
             client.rpush("list", value)
         cluster.wait_caught_up()
