@@ -8,6 +8,7 @@ Importing a command (cli/commands.py) is slow. So this module imports only built
 a signal that arrives during the import takes effect right after it.
 """
 
+import gc
 import io
 import os
 import signal
@@ -120,6 +121,7 @@ def main() -> NoReturn:
         code = EXIT_INTERRUPTED
     finally:
         ending.over()
+    gc.freeze()  # the collections at exit would take half as long as the imports
     sys.exit(code)
 
 
