@@ -1,7 +1,7 @@
 """Measures a primary's memory, and the keys and bytes in each slot, for commands that plan slot moves.
 
 The engine keeps no figures by slot, so the node scans its keys. It counts all of them, and measures all or a
-sample. The engine gets one small page at a time, and serves clients while the node decodes it. The caller
+sample. The engine scans one small page ahead, and serves clients between the pages. The caller
 keeps the cursor, and the node no state.
 """
 
@@ -18,7 +18,6 @@ from azimuth.cluster.shard.routing.slots import key_slots
 from azimuth.cluster.slot_moves.engine_link import EngineLink, errors_in
 from azimuth.cluster.types import SLOT_COUNT
 
-BATCH_KEYS: Final = 2000
 SCAN_US: Final = 1_500_000  # no further batch of a request begins after this time
 UNSAMPLED_KEYS_MAX: Final = 100_000  # a smaller shard is always measured whole
 SAMPLE_KEYS: Final = 5  # of each slot in one request; their median stands for the slot's other keys
@@ -31,6 +30,7 @@ _NOT_DATA: Final = (
     "mem_total_replication_buffers",
     "mem_clients_normal",
 )
+_PAGE: Final = (b"COUNT", b"2000")
 _ENDED: Final = object()
 WaitUntil = Callable[[Callable[[], object], float], Awaitable[bool]]  # takes a condition and a timeout
 
@@ -67,12 +67,14 @@ def _scan(node: Node, link: EngineLink, reply: SlotSizesReply) -> Generator[obje
     """Add the next keys of the scan to `reply`. Returns False if the engine has answered with an error."""
     counts, measured = [0] * SLOT_COUNT, defaultdict[int, list[int]](list)
     measured_max, until_us = SAMPLE_KEYS if reply.is_sample else sys.maxsize, node.host.now_us() + SCAN_US
+    ahead = None
     while reply.cursor and node.host.now_us() < until_us:
-        page = (yield from link.read([(b"SCAN", reply.cursor, b"COUNT", b"%d" % BATCH_KEYS)])).replies
+        page = (yield from link.read([(b"SCAN", reply.cursor, *_PAGE)], ahead)).replies
         if errors_in(page):
             return False
         ((cursor, keys),) = page
         reply.cursor = b"" if cursor == b"0" else cursor
+        ahead = link.send([(b"SCAN", cursor, *_PAGE)]) if reply.cursor else None
         chosen: dict[bytes, int] = {}
         for key, slot in zip(keys, key_slots(keys), strict=True):
             counts[slot] += 1
