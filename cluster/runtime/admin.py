@@ -19,7 +19,7 @@ import grpc
 from azimuth.cluster.errors import AzimuthError, ConfigError
 from azimuth.cluster.front.session.slow_log import SLOW
 from azimuth.cluster.node.admin import CHANGE_POLL_S, NodeAdmin
-from azimuth.cluster.runtime.consistency.checker import PassResult, to_messages
+from azimuth.cluster.runtime.consistency.checker import PassResult
 from azimuth.cluster.runtime.consistency.engine_reads import ReadFailed
 from azimuth.cluster.runtime.consistency.members import CheckInterrupted, serve_reads
 from azimuth.cluster.runtime.logs.audit import RECIPIENT, Audited
@@ -184,7 +184,7 @@ class AdminService(admin_pb2_grpc.AdminServicer):
             keys=result.keys,
             keys_total=result.keys_total,
             done=True,
-            mismatches=to_messages(list(result.mismatches.values())),
+            mismatches=[each.to_message() for each in result.mismatches.values()],
             stopped_early=result.stopped_early,
             compared=result.compared,
             skipped={str(node): reason for node, reason in result.skipped.items()},

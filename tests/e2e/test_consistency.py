@@ -3,7 +3,8 @@
 import json
 import random
 import threading
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
+from pathlib import Path
 
 import pytest
 import redis
@@ -121,8 +122,9 @@ def test_an_encrypted_cluster_writes_no_key_of_a_mismatch_to_disk(make_cluster, 
     assert [each["key"] for each in check(cluster)["mismatches"]] == ["patient-4711"]
     assert "patient-4711" in cluster.overview()["reason"]
     assert "mismatch_found" in [event.event for event in read_history(cluster.launcher)]
-    files = [path for path in cluster.launcher.directory.rglob("*") if path.is_file()]
-    assert [path for path in files if b"patient-4711" in path.read_bytes()] == []
+    for path in filter(Path.is_file, cluster.launcher.directory.rglob("*")):
+        with suppress(FileNotFoundError):  # a node has renamed or deleted it meanwhile
+            assert b"patient-4711" not in path.read_bytes(), path
 
 
 def test_check_works_while_the_engines_are_out_of_memory(make_cluster):

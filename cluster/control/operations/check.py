@@ -16,7 +16,6 @@ from azimuth.cluster.operations.cluster_status import primary_of
 from azimuth.cluster.operations.node_status import NodeStatus
 from azimuth.cluster.operations.progress import Part, Progress, within
 from azimuth.cluster.operations.waiting import Waiter
-from azimuth.cluster.runtime.consistency.checker import from_message
 from azimuth.cluster.runtime.consistency.compare import Mismatch
 from azimuth.cluster.runtime.pb import admin_pb2
 from azimuth.cluster.types import NodeId, ShardId
@@ -91,7 +90,7 @@ def _check_shard(
             time.sleep(POLL_S)
             continue
         (reply,) = last
-        mismatches = [from_message(each) for each in reply.mismatches]
+        mismatches = [Mismatch.from_message(each) for each in reply.mismatches]
         return ShardCheck(
             shard.id,
             primary,

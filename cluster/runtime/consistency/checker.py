@@ -8,7 +8,7 @@ A replica that differs is rebuilt (node/repairs.py).
 import asyncio
 import re
 import time
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Final
@@ -100,7 +100,7 @@ class ConsistencyChecker:
     def adopt(self, mismatches: Iterable[admin_pb2.Mismatch]) -> None:
         """Replace this replica's list of mismatched keys with the primary's list, so that the list survives a
         failover."""
-        self._known = {each.place: each for each in map(from_message, mismatches)}
+        self._known = {each.place: each for each in map(Mismatch.from_message, mismatches)}
         self._update_diverged()
 
     def _update_diverged(self) -> None:
@@ -250,21 +250,7 @@ class ConsistencyChecker:
         return fields | {"definition": True} if mismatch.is_definition else fields
 
     def _shared(self) -> list[admin_pb2.Mismatch]:
-        return to_messages([each for each in self._known.values() if len(each.key) <= SHARED_KEY_BYTES_MAX])
-
-
-def to_messages(mismatches: Sequence[Mismatch]) -> list[admin_pb2.Mismatch]:
-    return [
-        admin_pb2.Mismatch(
-            database=each.database, key=each.key, primary=each.primary, replicas=each.replicas, what=each.what
-        )
-        for each in mismatches
-    ]
-
-
-def from_message(message: admin_pb2.Mismatch) -> Mismatch:
-    replicas = tuple(map(NodeId, message.replicas))
-    return Mismatch(message.database, message.key, NodeId(message.primary), replicas, message.what)
+        return [each.to_message() for each in self._known.values() if len(each.key) <= SHARED_KEY_BYTES_MAX]
 
 
 async def _compare_libraries(members: ShardMembers) -> list[Mismatch]:

@@ -8,21 +8,23 @@ digest omits consumer groups) are compared by content, one window at a time. Onl
 in a row is a mismatch.
 
 The engine's digest does not see JSON documents, filters and sketches, so a batch also reads those. A check on
-demand also reads expiry times, and reads strings instead of digesting them, which is eight times as fast. The
-background check does neither, because these reads count in the engine's `keyspace_hits`.
+demand also reads expiry times, and reads strings instead of digesting them. The background check does
+neither, because these reads count in the engine's `keyspace_hits`. No script is used: it costs the engine
+more for each key than MGET does, and MONITOR would show its calls.
 
 Each window is read at one offset on all members, but clients write between two windows. So a value that
 changes during the check is never reported by mistake, though a part of it may be skipped in this pass.
 """
 
+import asyncio
 import re
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
-from dataclasses import dataclass
-from functools import partial
+from dataclasses import asdict, dataclass
 from typing import Final, NamedTuple, Protocol
 
 from azimuth.cluster.errors import clipped
 from azimuth.cluster.front.commands.monitor import quoted
+from azimuth.cluster.runtime.pb import admin_pb2
 from azimuth.cluster.types import NodeId
 from azimuth.cluster.value_types.comparison import (
     Command,
@@ -39,13 +41,17 @@ from azimuth.cluster.value_types.table import HASH, STREAM, STRING, compare_valu
 
 VERBATIM_BYTES_MAX: Final = 64  # longer strings in `Readings` are replaced by their hash
 BATCH_KEYS: Final = 200
-ON_DEMAND_BATCH_KEYS: Final = 4_000
+ON_DEMAND_BATCH_KEYS: Final = 8_000
 BATCH_BYTES: Final = 256 << 10  # of the engine's memory, for one batch of digests or one window
+MGET_SPEEDUP: Final = 8  # a string is read this many times as fast as it is digested
 SHOWN_KEY_CHARS: Final = 200
+# Followed by a command such as b"MEMORY USAGE" and by keys. The reply is a list with an element for each key.
+FOR_EACH: Final = b"FOR EACH"
 KEYSPACE: Final = (b"INFO", b"keyspace")
 _NO_FIELD_EXPIRES: Final = re.compile(rb",(?:keys_with_volatile_items|subexpiry)=0\b")  # Valkey, Redis
 # The values of `Mismatch.what` that are about a definition instead of a key.
 INDEX, ALIAS, DICTIONARY, LIBRARY = "index", "alias", "dictionary", "function library"
+_Batch = tuple[list[bytes], bool]  # small keys, and whether they are read with MGET
 
 
 class Place(NamedTuple):
@@ -66,6 +72,14 @@ class Mismatch:
     primary: NodeId
     replicas: tuple[NodeId, ...]
     what: str  # the part that differs: "value", "length" …
+
+    @classmethod
+    def from_message(cls, message: admin_pb2.Mismatch) -> Mismatch:
+        replicas = tuple(map(NodeId, message.replicas))
+        return cls(message.database, message.key, NodeId(message.primary), replicas, message.what)
+
+    def to_message(self) -> admin_pb2.Mismatch:
+        return admin_pb2.Mismatch(**asdict(self))
 
     @property
     def is_definition(self) -> bool:
@@ -115,7 +129,7 @@ class Members(Protocol):
 
     @property
     def allows_mget_and_info(self) -> bool:
-        """Whether the replicas run these commands for the primary. Those of release 0.7.0 do not."""
+        """Whether the replicas run these commands and `FOR_EACH`. Those of release 0.7.0 do not."""
         ...
 
     async def read_primary(self, database: int, commands: Sequence[Command]) -> Replies:
@@ -153,24 +167,17 @@ class Comparison:
         self._on_compared = on_compared
         self._on_demand = on_demand
         self._batch_keys = ON_DEMAND_BATCH_KEYS if on_demand else BATCH_KEYS
+        self._reads_strings = on_demand and members.allows_mget_and_info
         self._reads_key_expiry = on_demand
         self._reads_field_expiry = on_demand and members.has_field_expiry
 
     async def compare_databases(self, databases: Sequence[int]) -> None:
         """Compare all keys in `databases` between primary and replicas, including keys that only a replica
         has."""
-        if reads_strings := self._on_demand and self._members.allows_mget_and_info:
+        if self._reads_strings:
             await self._skip_unused_expiry()
         for database in databases:
-            suspects: set[NodeId] = set()
-            cursor = None
-            while cursor != b"0":
-                scan = (b"SCAN", cursor or b"0", b"COUNT", b"%d" % self._batch_keys)
-                typed = [(*scan, b"TYPE", kind.name) for kind in (STREAM, STRING)[: 1 + reads_strings]]
-                (cursor, keys), streams, *strings = await self._members.read_primary(database, [scan, *typed])
-                suspects |= await self._compare_page(
-                    database, keys, set(streams[1]), set(strings[0][1] if strings else ())
-                )
+            suspects = await self._compare_primary_keys(database)
             sizes = await self._members.read_all(database, [(b"DBSIZE",)])
             for replica, size in sizes.replicas.items():
                 # Equal sizes hide an extra key only if the replica lacks another one.
@@ -192,88 +199,103 @@ class Comparison:
         cursor = None
         while cursor != b"0":
             cursor, keys = await self._members.scan_replica(replica, database, cursor or b"0")
-            for key, size in zip(keys, await self._sizes(database, keys), strict=True):
+            sizes = await self._read_each(database, b"MEMORY USAGE", keys)
+            for key, size in zip(keys, sizes, strict=True):
                 if size is None and (mismatch := await self.compare_key(database, key)) is not None:
                     self._on_compared(1, mismatch)
 
-    async def _sizes(self, database: int, keys: Sequence[bytes]) -> list[int | None]:
-        """Return the bytes of memory that each key uses on the primary (MEMORY USAGE), or None for a missing
-        key."""
-        return await self._members.read_primary(database, [(b"MEMORY", b"USAGE", key) for key in keys])
+    async def _read_each(self, database: int, command: bytes, keys: Sequence[bytes]) -> Replies:
+        """Run `command` for each of `keys` on the primary, and return the replies."""
+        return (await self._members.read_primary(database, [(FOR_EACH, command, *keys)]))[0] if keys else []
 
-    async def _compare_page(
-        self, database: int, keys: list[bytes], streams: set[bytes], strings: set[bytes]
-    ) -> set[NodeId]:
-        """Compare `keys` between primary and replicas, and return the replicas that have a mismatch. The
-        subset `streams` is compared by content, and the small keys of the subset `strings` with MGET."""
-        by_content: list[bytes] = []
-        batches: list[list[bytes]] = []
-        free_bytes = 0
-        for key, size in zip(keys, await self._sizes(database, keys), strict=True):
-            if size is None or size > BATCH_BYTES or key in streams:
-                by_content.append(key)
-                continue
-            if size > free_bytes:
-                batches.append([])
-                free_bytes = BATCH_BYTES
-            batches[-1].append(key)
-            free_bytes -= size
-        for batch in batches:
-            suspects = await self._suspects_in(database, batch, strings)
-            self._on_compared(len(batch) - len(suspects), None)
-            by_content += sorted(suspects)
+    async def _read_page(self, database: int, cursor: bytes) -> tuple[bytes, list[_Batch], list[bytes]]:
+        """Scan the next keys of the primary. Return the next cursor, batches of the small keys, and the keys
+        to compare by content."""
+        scan = (b"SCAN", cursor, b"COUNT", b"%d" % self._batch_keys)
+        typed = [(*scan, b"TYPE", kind.name) for kind in (STREAM, STRING)[: 1 + self._reads_strings]]
+        (cursor, keys), (_, by_content), *more = await self._members.read_primary(database, [scan, *typed])
+        strings, batches = more[0][1] if more else [], list[_Batch]()
+        others = [] if strings == keys else sorted(set(keys).difference(strings, by_content))
+        for names, are_strings in ((strings, True), (others, False)):
+            sizes = await self._read_each(database, b"STRLEN" if are_strings else b"MEMORY USAGE", names)
+            free_bytes, bytes_max = 0, BATCH_BYTES * (MGET_SPEEDUP if are_strings else 1)
+            for key, size in zip(names, sizes, strict=True):
+                if type(size) is not int or size > BATCH_BYTES:  # it may be missing or have another type now
+                    by_content.append(key)
+                elif (free_bytes := free_bytes - size - len(key)) > 0:
+                    batches[-1][0].append(key)
+                else:
+                    batches.append(([key], are_strings))
+                    free_bytes = bytes_max - size - len(key)
+        return cursor, batches, by_content
+
+    async def _compare_primary_keys(self, database: int) -> set[NodeId]:
+        """Compare the keys that the primary has, and return the replicas that have a mismatch. A check on
+        demand reads the next page while the members read the batches of this one."""
         differing: set[NodeId] = set()
-        for key in by_content:
-            mismatch = await self.compare_key(database, key)
-            differing.update(() if mismatch is None else mismatch.replicas)
-            self._on_compared(1, mismatch)
-        return differing
+        cursor, ahead = b"0", None
+        try:
+            while True:
+                cursor, batches, by_content = await (ahead or self._read_page(database, cursor))
+                # Comparing by content may take so long that the sizes in the next page would be outdated.
+                reads_ahead = self._on_demand and cursor != b"0" and not by_content
+                ahead = asyncio.create_task(self._read_page(database, cursor)) if reads_ahead else None
+                for batch, are_strings in batches:
+                    suspects = await self._suspects_in(database, batch, are_strings)
+                    self._on_compared(len(batch) - len(suspects), None)
+                    by_content += sorted(suspects)
+                for key in by_content:
+                    mismatch = await self.compare_key(database, key)
+                    differing.update(() if mismatch is None else mismatch.replicas)
+                    self._on_compared(1, mismatch)
+                if cursor == b"0":
+                    return differing
+        finally:
+            if ahead is not None:
+                ahead.cancel()
 
-    async def _suspects_in(self, database: int, keys: list[bytes], strings: set[bytes]) -> set[bytes]:
+    async def _suspects_in(self, database: int, keys: list[bytes], are_strings: bool) -> set[bytes]:
         """Read the small `keys` on all members at once, and return those that are not known to be equal."""
-        others = [key for key in keys if key not in strings]
-        by_command = {
-            (b"MGET",): [key for key in keys if key in strings],
-            (b"DEBUG", b"DIGEST-VALUE"): others,
-        }
-        lists = {head: names for head, names in by_command.items() if names}
-        more: list[Command] = [(b"PEXPIRETIME", key) for key in keys] if self._reads_key_expiry else []
+        others, more = [] if are_strings else keys, list[Command]()
+        lists = [(b"MGET", *keys) if are_strings else (b"DEBUG", b"DIGEST-VALUE", *keys)]
+        if self._reads_key_expiry and self._reads_strings:
+            lists.append((FOR_EACH, b"PEXPIRETIME", *keys))
+        elif self._reads_key_expiry:
+            more += [(b"PEXPIRETIME", key) for key in keys]
         more += await self._field_expiry_commands(database, others) if self._reads_field_expiry else []
         reads = await self._module_reads(database, others) if self._members.has_modules else {}
         more += without_compression(list(reads))
-        commands = [(*head, *names) for head, names in lists.items()]
-        found = await self._members.read_all(database, [*commands, *more])
+        found = await self._members.read_all(database, [*lists, *more])
 
         suspects: set[bytes] = set()
-        for at, names in enumerate(lists.values()):
+        for at in range(len(lists)):
             # None stands for an error, or for a key that is no longer a string.
-            ours = found.primary[at] or [None] * len(names)
-            for theirs in (replies[at] or [None] * len(names) for replies in found.replicas.values()):
+            ours = found.primary[at] or [None] * len(keys)
+            for theirs in (replies[at] or [None] * len(keys) for replies in found.replicas.values()):
                 if ours != theirs or None in ours:
-                    pairs = zip(names, ours, theirs, strict=True)
+                    pairs = zip(keys, ours, theirs, strict=True)
                     suspects.update(key for key, one, other in pairs if one is None or one != other)
         ours = found.primary[len(lists) :]
         for theirs in (replies[len(lists) :] for replies in found.replicas.values()):
             for words, one, other in zip(more, ours, theirs, strict=True) if reads or ours != theirs else ():
                 if reads[words].differs([one], [other], 0) if words in reads else one != other:
                     suspects.add(words[1])
-        return suspects.intersection(keys)
+        return suspects and suspects.intersection(keys)
 
     async def _field_expiry_commands(self, database: int, keys: list[bytes]) -> list[Command]:
         """Return the commands that read the expiry times of the hash fields in `keys`, which digests omit."""
-        read = partial(self._members.read_primary, database)
-        kinds = await read([(b"TYPE", key) for key in keys])
+        kinds = await self._read_each(database, b"TYPE", keys)
         hashes = [key for key, kind in zip(keys, kinds, strict=True) if kind == HASH.name]
         return [
             (b"HPEXPIRETIME", key, b"FIELDS", b"%d" % len(names), *names)
-            for key, names in zip(hashes, await read([(b"HKEYS", key) for key in hashes]), strict=True)
+            for key, names in zip(hashes, await self._read_each(database, b"HKEYS", hashes), strict=True)
             if isinstance(names, list) and names
         ]
 
     async def _module_reads(self, database: int, keys: list[bytes]) -> dict[Command, WholeRead]:
         """Return the commands that read those of `keys` whose values the engine's digest does not see, each
         with the comparison of its replies."""
-        names = await self._members.read_primary(database, [(b"TYPE", key) for key in keys])
+        names = await self._read_each(database, b"TYPE", keys)
         return {
             kind.whole_read.command(key): kind.whole_read
             for key, kind in zip(keys, map(value_type, names), strict=True)

@@ -2,16 +2,18 @@
 
 import asyncio
 import hashlib
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import asynccontextmanager
+from itertools import batched, islice
 from typing import Any, Final
 
 import hiredis
 
 from azimuth.cluster.errors import AzimuthError
+from azimuth.cluster.front.protocol.resp import encode_command
 from azimuth.cluster.front.session.slow_log import OWN_CLIENT_NAME
 from azimuth.cluster.runtime.consistency import index_definitions, libraries
-from azimuth.cluster.runtime.consistency.compare import KEYSPACE, VERBATIM_BYTES_MAX
+from azimuth.cluster.runtime.consistency.compare import FOR_EACH, KEYSPACE, VERBATIM_BYTES_MAX
 from azimuth.cluster.runtime.valkey.engine import ValkeyEngine
 from azimuth.cluster.types import Offset
 from azimuth.cluster.value_types.comparison import COMPRESSION_OFF, COMPRESSION_ON, DOCUMENT, DUMP, Command
@@ -19,6 +21,7 @@ from azimuth.cluster.value_types.comparison import COMPRESSION_OFF, COMPRESSION_
 OFFSET_POLL_S: Final = 0.002
 READ_BYTES: Final = 256 << 10
 WRITE_BYTES: Final = 256 << 10
+_INCOMPLETE: Final = object()  # the default, False, equals the reply 0
 _STOPPED: Final = "its engine has stopped"
 # A peer chooses the commands that a replica runs, so they are limited to these.
 ALLOWED: Final = frozenset(
@@ -26,6 +29,7 @@ ALLOWED: Final = frozenset(
     b"TYPE XINFO XLEN XPENDING XRANGE ZCARD ZRANGE BF.SCANDUMP CF.DEBUG CF.SCANDUMP DUMP JSON.GET "
     b"FT._LIST FT.DICTDUMP FT.INFO FT.SYNDUMP".split()
 )
+_ALLOWED_PAIRS: Final = ((b"DEBUG", b"DIGEST-VALUE"), (FOR_EACH, b"PEXPIRETIME"))
 
 
 class ReadFailed(AzimuthError):
@@ -36,7 +40,7 @@ class ReadFailed(AzimuthError):
 def is_allowed(words: Command) -> bool:
     """Return whether the consistency check may run the command `words` on a replica. Only certain read-only
     commands are allowed."""
-    if words and (words[0] in ALLOWED or list(words[:2]) == [b"DEBUG", b"DIGEST-VALUE"]):
+    if words and (words[0] in ALLOWED or tuple(words[:2]) in _ALLOWED_PAIRS):
         return True
     return tuple(words) in (COMPRESSION_OFF, COMPRESSION_ON, KEYSPACE, libraries.LIST)
 
@@ -71,9 +75,27 @@ def condensed(reply: object) -> Any:
     if isinstance(reply, bytes):
         return hashlib.sha256(reply).digest() if len(reply) > VERBATIM_BYTES_MAX else reply
     if isinstance(reply, list):
-        is_short = set(map(type, reply)) == {bytes} and max(map(len, reply)) <= VERBATIM_BYTES_MAX
+        types = set(map(type, reply))
+        is_short = types == {int} or (types == {bytes} and max(map(len, reply)) <= VERBATIM_BYTES_MAX)
         return reply if is_short else list(map(condensed, reply))
     return None if isinstance(reply, hiredis.ReplyError) else reply
+
+
+def _encoded(commands: Sequence[Command]) -> Iterator[bytes]:
+    """Yield `commands` in the engine's protocol, in small pieces."""
+    for words in commands:
+        if words[0] != FOR_EACH:
+            yield hiredis.pack_command(tuple(words))  # type: ignore[arg-type]
+            continue
+        form = encode_command([*words[1].split(), b""]).replace(b"$0\r\n", b"$%d\r\n%b")
+        for keys in batched(words[2:], 16, strict=False):
+            yield b"".join([form % (len(key), key) for key in keys])
+
+
+def _grouped(commands: Sequence[Command], replies: Sequence[object]) -> list[Any]:
+    """Return the engine's `replies` with one list for each `FOR_EACH` among `commands`."""
+    rest = iter(replies)
+    return [list(islice(rest, len(words) - 2)) if words[0] == FOR_EACH else next(rest) for words in commands]
 
 
 class EngineReader:
@@ -83,29 +105,31 @@ class EngineReader:
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self._reader = reader
         self._writer = writer
-        self._parser = hiredis.Reader()
+        self._parser = hiredis.Reader(notEnoughData=_INCOMPLETE)
+        self._lock = asyncio.Lock()
 
     async def pipeline(self, commands: Sequence[Command]) -> list[Any]:
         """Run `commands` and return their replies. An error reply is a `hiredis.ReplyError` in the list."""
-        await self._send(commands)
         replies: list[Any] = []
-        while len(replies) < len(commands):
-            reply = self._parser.gets()
-            if reply is False:
+        count = sum(len(words) - 2 if words[0] == FOR_EACH else 1 for words in commands)
+        async with self._lock:
+            await self._send(commands)
+            while True:
+                replies += islice(iter(self._parser.gets, _INCOMPLETE), count - len(replies))
+                if len(replies) == count:
+                    break
                 self._parser.feed(await self._receive())
-            else:
-                replies.append(reply)
         # All replies are read first, because the next call would take the remaining ones for its own.
         if hiredis.ReplyError in set(map(type, replies)) and any(
             isinstance(it, hiredis.ReplyError) and str(it).startswith(("BUSY ", "LOADING ")) for it in replies
         ):
             raise ReadFailed("its engine runs a long script or loads data")
-        return replies
+        return _grouped(commands, replies)
 
     async def _send(self, commands: Sequence[Command]) -> None:
         """Send `commands` in parts, so that a batch of long key names does not block the event loop."""
         part = bytearray()
-        for words in commands:
+        for piece in _encoded(commands):
             if len(part) >= WRITE_BYTES:
                 self._write(part)
                 part.clear()
@@ -114,7 +138,7 @@ class EngineReader:
                     await self._writer.drain()
                 except OSError:
                     raise ReadFailed(_STOPPED) from None
-            part += hiredis.pack_command(tuple(words))  # type: ignore[arg-type]
+            part += piece
         self._write(part)
 
     def _write(self, data: bytearray) -> None:
@@ -140,7 +164,7 @@ class EngineReader:
         which they ran, and the replies."""
         replies = await self.read(database, [(b"MULTI",), (b"ROLE",), *commands, (b"EXEC",)])
         if isinstance(replies[-1], list):
-            role, *results = replies[-1]
+            role, *results = _grouped([(b"ROLE",), *commands], replies[-1])
         else:  # An engine at `maxmemory` refuses all transactions. It refuses most writes as well.
             role, *results, role_after = await self.read(database, [(b"ROLE",), *commands, (b"ROLE",)])
             if role[:2] != role_after[:2]:

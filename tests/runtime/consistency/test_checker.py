@@ -9,7 +9,7 @@ from unittest.mock import Mock
 import pytest
 
 from azimuth.cluster.runtime.consistency import checker as checker_module
-from azimuth.cluster.runtime.consistency.checker import ConsistencyChecker, PassResult, to_messages
+from azimuth.cluster.runtime.consistency.checker import ConsistencyChecker, PassResult
 from azimuth.cluster.runtime.consistency.compare import Mismatch
 from azimuth.cluster.runtime.consistency.members import CheckInterrupted
 from azimuth.cluster.shard.replica_host import Serving
@@ -134,7 +134,7 @@ def test_client_pause_during_a_pass_does_not_delay_the_next_pass(monkeypatch, no
 
 
 def test_next_leader_learns_the_diverged_replicas_from_the_primary(node, checker):
-    checker.adopt(to_messages([Mismatch(0, b"a", "primary", ("replica",), "value")]))
+    checker.adopt([Mismatch(0, b"a", "primary", ("replica",), "value").to_message()])
     assert node.snapshot_copies.diverged == {"replica"}
     checker.adopt([])
     assert node.snapshot_copies.diverged == set()

@@ -1,11 +1,12 @@
 """Test which mismatches the consistency check reports, on two real engines that are filled separately."""
 
+import asyncio
 import time
 
 import pytest
 
 from azimuth.cluster.runtime.consistency import compare
-from azimuth.cluster.runtime.consistency.compare import Mismatch
+from azimuth.cluster.runtime.consistency.compare import FOR_EACH, Mismatch
 from azimuth.cluster.runtime.consistency.engine_reads import is_allowed
 from azimuth.cluster.value_types.comparison import WINDOW_ELEMENTS_MAX
 from tests.runtime.consistency.two_engines import TwoEngines
@@ -139,7 +140,7 @@ def test_members_get_a_few_commands_for_many_small_keys_without_expiry(engines, 
     script = "HSET hash a 1; MSET " + " ".join(f"{name} v" for name in MANY)
     engines.fill(script, script)
     assert engines.mismatches() == {}
-    assert len([words for words in engines.commands if words[0] != b"MEMORY"]) < 20
+    assert len(engines.commands) < 20
     assert {words for words in engines.commands if words[0] == b"DEBUG"} == {
         (b"DEBUG", b"DIGEST-VALUE", b"hash")
     }
@@ -158,11 +159,42 @@ def test_string_that_becomes_another_type_after_the_scan_is_still_compared(engin
     assert engines.mismatches() == {(0, "k"): "value"}
 
 
+def test_string_that_becomes_another_type_before_it_is_measured_is_still_compared(engines, monkeypatch):
+    engines.fill("SET k v", "SET k v")
+    read_primary = engines.read_primary
+
+    async def after_a_write(database, commands):
+        if (FOR_EACH, b"STRLEN", b"k") in commands:
+            engines.fill("DEL k; SADD k a", "DEL k; SADD k b")
+        return await read_primary(database, commands)
+
+    monkeypatch.setattr(engines, "read_primary", after_a_write)
+    assert engines.mismatches() == {(0, "k"): "value"}
+
+
+@pytest.mark.parametrize("on_demand", [False, True])
+def test_every_page_is_compared_and_only_a_check_on_demand_reads_ahead(engines, monkeypatch, on_demand):
+    monkeypatch.setattr(compare, "ON_DEMAND_BATCH_KEYS" if on_demand else "BATCH_KEYS", 20)
+    engines.fill(*(f"MSET {' '.join(f'{name} {value}' for name in MANY)}" for value in "vw"))
+    read_all, overlapping = engines.read_all, []
+
+    async def slowly(database, commands):
+        before = len(engines.commands)
+        await asyncio.sleep(0)
+        overlapping.extend(engines.commands[before:])
+        return await read_all(database, commands)
+
+    monkeypatch.setattr(engines, "read_all", slowly)
+    assert engines.mismatches(on_demand) == {(0, name): "value" for name in MANY}
+    assert bool(overlapping) == on_demand
+
+
 def test_replicas_of_the_previous_release_get_only_commands_that_they_allow(engines):
     engines.allows_mget_and_info = False
     engines.fill(f"SET k v; SET t v PXAT {FAR}", f"SET k w; SET t v PXAT {FAR + 1}")
     assert engines.mismatches() == {(0, "k"): "value", (0, "t"): "expiry time"}
     assert not [words for words in engines.commands if words[0] in (b"MGET", b"INFO")]
+    assert not [words for words in engines.commands if words[:2] == (FOR_EACH, b"PEXPIRETIME")]
 
 
 def test_the_background_check_of_small_keys_counts_no_keyspace_hits(engines):
@@ -173,6 +205,7 @@ def test_the_background_check_of_small_keys_counts_no_keyspace_hits(engines):
 
 def test_a_replica_runs_no_write_and_no_other_debug_command_for_a_peer():
     assert not any(map(is_allowed, [(), (b"DEL", b"k"), (b"DEBUG", b"SLEEP", b"9"), (b"DEBUG",)]))
+    assert not is_allowed((FOR_EACH, b"DEL", b"k")) and not is_allowed((FOR_EACH, b"PEXPIRETIME DEL", b"k"))
 
 
 def test_a_key_is_shown_escaped_and_shortened():

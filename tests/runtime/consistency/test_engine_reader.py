@@ -7,8 +7,10 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 import uvloop
 
+from azimuth.cluster.runtime.consistency.compare import FOR_EACH
 from azimuth.cluster.runtime.consistency.engine_reads import WRITE_BYTES, EngineReader, ReadFailed
 from azimuth.cluster.runtime.valkey.connections import command
+from tests.support.stock_engine import stock_engine, valkey_binary
 
 COMMANDS = [(b"MEMORY", b"USAGE", b"%d" % number + bytes(WRITE_BYTES)) for number in range(3)]
 
@@ -28,6 +30,26 @@ async def test_other_work_runs_between_the_parts_of_a_large_batch():
     assert await EngineReader(reader, open_writer(write=write)).pipeline(COMMANDS) == [1, 2, 3]
     first, second, third = (command(*words) for words in COMMANDS)
     assert events[:5] == [first, "other work", second, "other work", third]
+
+
+async def test_concurrent_reads_get_their_own_replies():
+    replies = asyncio.StreamReader()
+    reader = EngineReader(replies, open_writer())
+    reads = asyncio.gather(reader.pipeline(COMMANDS), reader.pipeline([(b"DBSIZE",)]))
+    asyncio.get_running_loop().call_later(0, replies.feed_data, b":1\r\n:0\r\n$-1\r\n:4\r\n")
+    assert await reads == [[1, 0, None], [4]]
+
+
+@pytest.mark.process
+async def test_command_for_each_key_has_one_list_of_replies_also_in_a_transaction():
+    keys = [b"", b"%d$0\r\n", *(b"%d" % number for number in range(40))]
+    commands = [(FOR_EACH, b"STRLEN", *keys), (b"DBSIZE",), (FOR_EACH, b"OBJECT ENCODING", keys[1])]
+    with stock_engine(valkey_binary()) as engine:
+        reader = EngineReader(*await asyncio.open_unix_connection(engine._path))
+        await reader.pipeline([(b"SET", key, b"v" + key) for key in keys])
+        expected = [[len(key) + 1 for key in keys], len(keys), [b"embstr"]]
+        assert await reader.read(0, commands) == expected
+        assert (await reader.read_as_primary(0, commands))[1] == expected
 
 
 async def test_engine_that_stops_during_a_large_batch_fails_the_read():

@@ -2,7 +2,7 @@
 
 import asyncio
 
-from azimuth.cluster.runtime.consistency.compare import Comparison, Readings
+from azimuth.cluster.runtime.consistency.compare import FOR_EACH, Comparison, Readings
 from azimuth.cluster.runtime.consistency.engine_reads import comparable, is_allowed
 
 
@@ -28,7 +28,12 @@ class TwoEngines:
     def run(self, connection, database, commands):
         self.commands += commands
         connection.call(b"SELECT", b"%d" % database)
-        return [connection.call(*words) for words in commands]
+        return [
+            [connection.call(*words[1].split(), key) for key in words[2:]]
+            if words[0] == FOR_EACH
+            else connection.call(*words)
+            for words in commands
+        ]
 
     async def read_primary(self, database, commands):
         return self.run(self.ours, database, commands)
