@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator
 from typing import Final
 
 from azimuth.cluster.rdb.encoding import UnknownType, encode_length, skip_string
-from azimuth.cluster.rdb.parser import END, SELECT, Event, Parser
+from azimuth.cluster.rdb.parser import END, RESIZE, SELECT, Event, Parser
 from azimuth.cluster.rdb.values import discarded
 
 PART_BYTES = 16 << 20
@@ -73,7 +73,8 @@ class _CutFinder(Parser):
         self._part_keys += count
         size = self.position - self._part_begin + KEY_OVERHEAD_BYTES * self._part_keys
         if count and size >= PART_BYTES:
-            self._cut(self.position, bytes([SELECT]) + encode_length(self._batch.database))
+            resize = bytes([RESIZE]) + encode_length(self._part_keys) + encode_length(0)  # avoids rehashing
+            self._cut(self.position, bytes([SELECT]) + encode_length(self._batch.database) + resize)
 
     def _read_simple_records(self) -> None:
         super()._read_simple_records()

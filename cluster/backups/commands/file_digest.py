@@ -7,6 +7,7 @@ Its argument is JSON: the engine's path, its modules, and the version of the eng
 node runs it for a backup (runtime/storage/snapshot_digest.py).
 """
 
+import gc
 import hashlib
 import json
 import os
@@ -75,6 +76,7 @@ def _with_database(digest: int, database: int) -> int:
 
 
 def main() -> None:
+    gc.freeze()  # shortens the exit, for which the node waits
     signal.signal(signal.SIGTERM, lambda *_: sys.exit("it was stopped"))  # removes the engines' directories
     path, modules, writer_version = json.loads(sys.argv[1])
     binary = Path(path)

@@ -13,7 +13,7 @@ its log (bulk_load.py).
    combined digest of all files must equal that of all their sources. The digests of several sources cannot
    be combined if they have databases other than 0, so checksums and key counts are compared then.
 4. Computing a digest takes longer than everything else. It is skipped if the same engine version already
-   verified these records when the snapshot was taken (shard/snapshot/replay_job.py). Checksums then prove
+   verified these records when the snapshot was taken (file_digest.py). Checksums then prove
    that the records are unchanged, and the engines must find as many keys as the sources declare.
 5. Expired keys are included, because the digests would differ otherwise. The primaries delete them.
 6. The shards of a backup were saved one after another, so their function libraries may differ. All shards get
