@@ -33,7 +33,7 @@ from azimuth.cluster.live.harness.temporary import TemporaryClusters
 from azimuth.cluster.live.router import THIS_RELEASE, TemporaryRouter
 from azimuth.cluster.system.valkey.binary import find_engine
 
-ELEMENTS, SMALL_KEYS, ROUND_S, REPEATS_MIN, WORST = (10, 1000), 1000, 0.1, 5, 15
+ELEMENTS, SMALL_KEYS, ROUNDS, ROUND_S, REPEATS_MIN, WORST = (10, 1000), 1000, 7, 0.02, 5, 15
 SCRIPT = "\"for _, it in ipairs(ARGV) do redis.call('HSET', KEYS[1], it, 1) end\""
 LIBRARY = "\"#!lua name=gaps\nredis.register_function('echo', function(keys, args) return args end)\""
 # A word that begins with @ is a key, and one with $ is replaced by `placeholders`.
@@ -124,6 +124,13 @@ def median_s(connection: Connection, request: Request) -> float:
     return median(times)
 
 
+def alternate(links: dict[str, Connection], request: Request) -> dict[str, float]:
+    """Return the median time on each link. The links take turns, because the machine's speed varies for
+    longer than a round. The first round is a warm-up."""
+    rounds = [{way: median_s(link, request) for way, link in links.items()} for _ in range(1 + ROUNDS)]
+    return {way: median(one[way] for one in rounds[1:]) for way in links}
+
+
 def time_redis(families: list[str]) -> Iterator[tuple[float, str]]:
     """Yield a ratio and its description for each Redis command, size and way into the cluster."""
     with ExitStack() as stack:
@@ -139,12 +146,12 @@ def time_redis(families: list[str]) -> Iterator[tuple[float, str]]:
                 for way in ("stock", "node"):
                     links[way].call(request_of(SETUP, count))
                 for text in FAMILIES[family]:
-                    request, seconds = request_of(text, count), dict[str, float]()
+                    request, working = request_of(text, count), dict(links)
                     for way, link in links.items():
                         if errors := [it for it in link.exchange(request) if isinstance(it, Exception)]:
                             print(f"not timed: {text} through the {way}: {errors[0]}")
-                        else:
-                            seconds[way] = median_s(link, request)
+                            del working[way]
+                    seconds = alternate(working, request)
                     for way in sorted(seconds.keys() - {"stock"}) if "stock" in seconds else ():
                         times = f"{1000 * seconds[way]:8.2f} ms, stock {1000 * seconds['stock']:6.2f} ms"
                         yield seconds[way] / seconds["stock"], f"{times}  {way:6} {count:4}  {text[:60]!r}"

@@ -112,8 +112,9 @@ def bench(
     large-get           GET of 100 kB
     connections         time and memory of 5,000 connections to a router with TLS and a user
     fan-out             messages to 500 subscribers of such a router
+    reconnects          5,000 TLS logins after a failover, at a primary, a follower and a router
     quiet-client        p99 of one of its clients beside new connections, large values or messages
-    clients             all five
+    clients             all six
 
     \b
     sustained           a minute of 1 kB writes on 500 MB, and the peak memory; one round

@@ -93,18 +93,18 @@ class OurCluster:
         Raises BenchError if a run fails for any other reason, or after ROUND_TRIES changes.
         """
         for failed in range(ROUND_TRIES):
-            terms = self._settled_terms()
+            terms = self.settled_terms()
             try:
                 figures = self.side().run(load)
             except BenchError:
-                if self._settled_terms() == terms:
+                if self.settled_terms() == terms:
                     raise
             else:
-                if self._settled_terms() == terms:
+                if self.settled_terms() == terms:
                     return replace(figures, failed_before=failed)
         raise BenchError(f"the primary changed in {ROUND_TRIES} runs in a row; the machine may be overloaded")
 
-    def _settled_terms(self) -> dict[str, int]:
+    def settled_terms(self) -> dict[str, int]:
         """Wait until all nodes have caught up, and return the term of each shard's primary."""
         self.wait_caught_up()
         answers = self.admin.statuses(self.launcher.node_ids()).values()

@@ -31,6 +31,7 @@ import redis
 from azimuth.cluster.az.topology import even_slot_ranges
 from azimuth.cluster.control.local.processes import end_children, uninterrupted
 from azimuth.cluster.live.bench.targets import Side, wait_until
+from azimuth.cluster.runtime.net.listener import BACKLOG
 from azimuth.cluster.system.valkey.modules import ModuleFile
 from azimuth.cluster.types import SLOT_COUNT
 
@@ -91,7 +92,8 @@ class Server(NamedTuple):
 @contextmanager
 def plain_valkey(binary: Path, modules: Sequence[ModuleFile] = ()) -> Iterator[Side]:
     """Start and yield a single Valkey server without persistence."""
-    with _valkeys(binary, 1, "--save", "", "--appendonly", "no", *map(ModuleFile.option, modules)) as servers:
+    options = "--save", "", "--appendonly", "no", "--tcp-backlog", str(BACKLOG)
+    with _valkeys(binary, 1, *options, *map(ModuleFile.option, modules)) as servers:
         yield _side(PLAIN, servers)
 
 

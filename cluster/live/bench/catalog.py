@@ -30,6 +30,7 @@ from azimuth.cluster.live.bench.many_clients import (
     measure_fan_out,
     measure_large_get,
     measure_many_writers,
+    measure_reconnects,
 )
 from azimuth.cluster.live.bench.migration import measure_following
 from azimuth.cluster.live.bench.modules import check_modules, measure_json_set, measure_knn
@@ -128,6 +129,7 @@ MEASURES: dict[str, Measure] = {
     "many-writers": Measure(measure_many_writers, _rounds(3)),
     "large-get": Measure(measure_large_get, _rounds(2)),
     "connections": Measure(measure_connections, lambda settings: 8 + 16 * settings.rounds),
+    "reconnects": Measure(measure_reconnects, lambda settings: 8 + 60 * settings.rounds),
     "fan-out": Measure(measure_fan_out, lambda settings: 8 + 5 * settings.rounds),
     "quiet-client": Measure(measure_quiet_client, _rounds(2 * len(NEIGHBOURS))),
     "zones": Measure(
@@ -141,7 +143,7 @@ DEFAULT_MEASURES = ("set", "get", "failover", "startup")
 GROUPS = {
     "workloads": ("set", "get", "pipelined-set", "mixed", *APPLICATIONS, *JOB_LIBRARIES),
     "routers": tuple(DEPLOYMENTS),
-    "clients": ("many-writers", "large-get", "connections", "fan-out", "quiet-client"),
+    "clients": ("many-writers", "large-get", "connections", "reconnects", "fan-out", "quiet-client"),
     "modules": ("json-set", "knn"),
 }
 

@@ -4,6 +4,7 @@ no log."""
 
 import selectors
 import socket
+import ssl
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
@@ -11,9 +12,12 @@ from dataclasses import replace
 from functools import partial
 from typing import NamedTuple
 
+import redis
+
 from azimuth.cluster.live.bench.azimuth import OurCluster, PausedCluster, our_cluster
-from azimuth.cluster.live.bench.baselines import client, durable_valkey, plain_valkey
+from azimuth.cluster.live.bench.baselines import client, durable_valkey, free_ports, plain_valkey
 from azimuth.cluster.live.bench.errors import BenchError
+from azimuth.cluster.live.bench.failover import hand_over, wait_other_primary
 from azimuth.cluster.live.bench.load import Load
 from azimuth.cluster.live.bench.load_loop import RECEIVE_BYTES, REPLY_TIMEOUT_S
 from azimuth.cluster.live.bench.results import Result, compared
@@ -24,6 +28,7 @@ from azimuth.cluster.live.bench.targets import Side
 from azimuth.cluster.live.bench.throughput import ops_per_s, p99_ms
 from azimuth.cluster.live.bench.workloads import encode
 from azimuth.cluster.runtime.process_setup import raise_descriptors
+from azimuth.cluster.system.security.pem import client_context
 from azimuth.cluster.system.valkey.binary import find_engine
 
 WRITERS = 1_000
@@ -33,6 +38,8 @@ SUBSCRIBERS = 500
 BURSTS, MESSAGES_PER_BURST = 40, 10
 OWN_DESCRIPTORS = 200  # beside the measured connections
 SETTLE_S_PER_CONNECTION = 0.001  # for a server to release the connections of the last round
+NO_TLS = "the engine has no TLS, so there is no goal; name one that has it in AZIMUTH_ENGINE"
+_PLACES = ("primary", "follower", "router")
 _OK = b"+OK\r\n"
 
 
@@ -79,6 +86,23 @@ def measure_connections(run: Run) -> list[Result]:
     ]
 
 
+def measure_reconnects(run: Run) -> list[Result]:
+    """Compare the time in which CONNECTIONS clients connect with TLS and log in right after a failover, and
+    count the elections that they cause."""
+    with _router_and_valkey(CONNECTIONS, requires_tls=True) as (ours, valkey):
+        baseline = _with_tls(valkey, ours)
+        sides = [partial(PausedCluster(ours).measure, partial(_cold_storm, ours, it)) for it in _PLACES]
+        rounds = run.alternate("reconnects", sides + ([lambda: (_storm(baseline), 0)] if baseline else []))
+    results = []
+    for number, place in enumerate(_PLACES):
+        name, work = f"reconnects.{place}", f"{CONNECTIONS:,} TLS logins at a {place} after a failover"
+        times = [(one[number][0], one[-1][0]) for one in rounds]
+        row = compared(name, work, "s", 3, False, valkey.name, times)
+        results.append(row if baseline else Result(name, work, row.ours, "s", None, False, note=NO_TLS))
+    elections = sum(count for one in rounds for _, count in one)
+    return [*results, Result("reconnects.elections", "elections during them", elections, "", 0, False)]
+
+
 def measure_fan_out(run: Run) -> list[Result]:
     """Compare the time to deliver bursts of messages to SUBSCRIBERS subscribers."""
     with _router_and_valkey(SUBSCRIBERS) as (ours, valkey):
@@ -96,10 +120,10 @@ def _reserve_descriptors(connections: int) -> None:
 
 
 @contextmanager
-def _router_and_valkey(connections: int) -> Iterator[tuple[OurCluster, Side]]:
+def _router_and_valkey(connections: int, *, requires_tls: bool = False) -> Iterator[tuple[OurCluster, Side]]:
     """Start and yield a cluster behind its router, and a Valkey with the same user."""
     _reserve_descriptors(connections)
-    with secure_router() as ours, plain_valkey(find_engine(None)) as valkey:
+    with secure_router(requires_tls=requires_tls) as ours, plain_valkey(find_engine(None)) as valkey:
         with client(valkey.port) as admin:
             admin.execute_command("ACL", "SETUSER", USER, "on", f">{PASSWORD}", "~*", "&*", "+@all")
         yield ours, replace(valkey, users=ours.users)
@@ -111,6 +135,72 @@ def _new_router(ours: OurCluster) -> Side:
     ours.router.kill()
     ours.router.start(lambda: True)
     return ours.side()
+
+
+def _with_tls(valkey: Side, ours: OurCluster) -> Side | None:
+    """Open a TLS port at `valkey` with a node's certificate. Returns None if it was built without TLS."""
+    stem, [port] = ours.launcher.config.tls_in(ours.launcher.directory) / ours.primary().id, free_ports(1)
+    files = "tls-cert-file", f"{stem}.crt", "tls-key-file", f"{stem}.key"
+    with client(valkey.port) as admin:
+        try:
+            admin.execute_command("CONFIG", "SET", *files, "tls-auth-clients", "no", "tls-port", port)
+        except redis.ResponseError:
+            return None
+    return replace(valkey, port=port, tls=str(stem.with_name("ca.crt")))
+
+
+def _cold_storm(ours: OurCluster, place: str, _: Side) -> tuple[float, int]:
+    """Cause a failover. Return the seconds of a storm at `place`, and the number of further elections."""
+    hand_over(ours, old := ours.primary().id)
+    wait_other_primary(ours, old)
+    terms, direct = ours.settled_terms(), replace(ours, router=None, at_follower=place == "follower").side()
+    seconds = _storm(replace(_new_router(ours), tls=direct.tls) if place == "router" else direct)
+    return seconds, sum(ours.settled_terms().values()) - sum(terms.values())
+
+
+def _storm(side: Side) -> float:
+    """Return the seconds in which CONNECTIONS clients complete a TLS handshake, AUTH and GET, all at once. A
+    client whose attempt fails connects again. Raises BenchError after more failures than clients."""
+    context, began = client_context(side.tls), time.perf_counter()
+    request = encode(b"AUTH", *side.users.encode().split(b":", 1)) + encode(b"GET", b"missing")
+    with ExitStack() as stack, selectors.DefaultSelector() as selector:
+        replies: list[bytes] = []  # of the attempts that have ended
+
+        def advance(key: selectors.SelectorKey) -> None:
+            if (reply := next(key.data)) is not None:
+                replies.append(reply)
+                selector.unregister(key.fileobj)
+
+        while missing := CONNECTIONS - replies.count(_OK + b"$-1\r\n"):
+            if len(replies) > 2 * CONNECTIONS:
+                raise BenchError(f"{side.name} has not served {missing} clients; one got {replies[-1]!r}")
+            for _ in range(missing):
+                plain = socket.create_connection(("127.0.0.1", side.port), REPLY_TIMEOUT_S)
+                tls = context.wrap_socket(plain, server_hostname="127.0.0.1", do_handshake_on_connect=False)
+                advance(selector.register(stack.enter_context(tls), selectors.EVENT_READ, _ask(tls, request)))
+            while waiting := len(selector.get_map()):
+                if not (ready := selector.select(REPLY_TIMEOUT_S)):
+                    raise BenchError(f"{side.name} stopped answering {waiting} connections")
+                for key, _events in ready:
+                    advance(key)
+        seconds = time.perf_counter() - began
+    time.sleep(SETTLE_S_PER_CONNECTION * CONNECTIONS)
+    return seconds
+
+
+def _ask(connection: ssl.SSLSocket, request: bytes) -> Iterator[bytes | None]:
+    """Yield None whenever `connection` needs input, and then its two replies, or less after a failure."""
+    connection.setblocking(False)
+    replies = b""
+    while replies.count(b"\n") < 2:
+        try:
+            request = request[connection.send(request) :] if request else b""  # includes the handshake
+            replies += connection.recv(RECEIVE_BYTES) or b"closed\n"
+        except ssl.SSLWantReadError:
+            yield None
+        except OSError:
+            break
+    yield replies
 
 
 def _open_connections(side: Side) -> _Opening:

@@ -91,11 +91,11 @@ def measure_routing(name: str, run: Run) -> list[Result]:
 
 
 @contextmanager
-def secure_router() -> Iterator[OurCluster]:
-    """Start and yield a plain cluster with TLS and a user, behind a router."""
+def secure_router(*, requires_tls: bool = False) -> Iterator[OurCluster]:
+    """Start and yield a plain cluster with TLS and a user, behind a router whose clients may need TLS too."""
     with our_cluster(1, plain=True, tls=True) as cluster:
         ours = _with_user(cluster)
-        with TemporaryRouter(ours.launcher, requires_tls=False) as router:
+        with TemporaryRouter(ours.launcher, requires_tls=requires_tls) as router:
             yield replace(ours, router=router)
 
 

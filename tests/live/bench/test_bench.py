@@ -208,7 +208,7 @@ def test_failed_round_is_repeated_only_if_the_primary_changed(primary_changes: b
         terms["0001"] += primary_changes
         raise BenchError("a job was lost")
 
-    ours = SimpleNamespace(_settled_terms=terms.copy, side=lambda: SimpleNamespace(run=run))
+    ours = SimpleNamespace(settled_terms=terms.copy, side=lambda: SimpleNamespace(run=run))
     if primary_changes:
         assert OurCluster.run(ours, Load(port=0)).failed_before == 1
     else:
@@ -324,6 +324,10 @@ def test_costs_of_clients_are_measured(monkeypatch) -> None:
     rows = {row["name"]: row for row in json.loads(done.stdout)["results"]}
     assert rows.pop("connections.memory")["unit"] == "kB"  # ten connections may fit into free memory
     quiet = [f"quiet-client.{name}" for name in ("connections", "large-values", "messages")]
+    assert rows.pop("reconnects.elections")["reach"].startswith("≤ 0")
+    for place in ("primary", "follower", "router"):
+        row = rows.pop(f"reconnects.{place}")
+        assert row["ours"] > 0 and (row["peer"] is None) == (row["note"] == many_clients.NO_TLS)
     assert list(rows) == ["many-writers", "large-get", "connections", "fan-out", *quiet]
     assert all(row["ours"] > 0 for row in rows.values())
     assert all(bool(row["reach"]) == (name not in quiet or has_twemproxy()) for name, row in rows.items())
