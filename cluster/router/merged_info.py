@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import lru_cache, partial
 from typing import Final
 
-from azimuth.cluster.front.commands.info import FORWARDER_PREFIX
+from azimuth.cluster.front.commands.info import FORWARDER_PREFIX, with_facts
 from azimuth.cluster.front.lanes.reply_rewriting import change_text
 from azimuth.cluster.router.merged_replies import text_of
 
@@ -40,8 +40,7 @@ def info(replies: Sequence[bytes]) -> bytes:
 
 def as_standalone(reply: bytes) -> bytes:
     """Make the INFO of a cluster's only shard describe a server without cluster mode."""
-    pattern = re.compile(rb"^(%b):[^\r]*" % b"|".join(_REPLACED), re.MULTILINE)
-    return change_text(reply, partial(pattern.sub, lambda found: found[1] + b":" + _REPLACED[found[1]]))
+    return with_facts({name.decode(): value.decode() for name, value in _REPLACED.items()}, reply)
 
 
 def weighted_mean(values: Sequence[float], weights: Sequence[float]) -> float:

@@ -15,7 +15,7 @@ from azimuth.cluster.front.commands.info import FORWARDER_PREFIX, Plus, with_fie
 HOLDS_SHARED_STATE = False
 
 OWN_FIELD: Final = "own_forwarder"  # the fact of a forwarder that names its own line
-_LINE: Final = re.compile(rb"^(%b\w+):clients=(\d+),tracking=(\d+)\r\n" % FORWARDER_PREFIX.encode(), re.M)
+_LINE: Final = re.compile(rb"(%b\w+):clients=(\d+),tracking=(\d+)\r\n" % FORWARDER_PREFIX.encode())
 
 
 class ClientCounts(NamedTuple):

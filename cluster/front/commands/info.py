@@ -21,7 +21,7 @@ import re
 from collections import Counter, defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from functools import partial
+from functools import lru_cache, partial
 from itertools import accumulate
 from typing import Final, NamedTuple
 
@@ -30,15 +30,15 @@ from azimuth.cluster.front.protocol.command_table import Disposition, permanent_
 from azimuth.cluster.front.protocol.resp import encode_bulk, encode_integer, encode_map
 
 FORWARDER_PREFIX: Final = "forwarder_"  # see client_counts.py
-_CLIENTS: Final = re.compile(rb"^# Clients\r\n(?:[^\r\n]+\r\n)*", re.M)
-_REPLICAS: Final = re.compile(rb"^connected_slaves:\d+\r?\n(?:slave\d+:[^\n]*\n)*", re.M)
-_OF_COMMAND: Final = re.compile(rb"^(?:cmdstat|latency_percentiles_usec)_([a-z|-]+):[^\n]*\n?", re.M)
-_COMMANDS: Final = re.compile(rb"^# Commandstats\r\n((?:cmdstat_[^\n]*\n)*)", re.M)
-_FIELD: Final = re.compile(rb"^([a-z_0-9]+):([^\r\n]*)", re.M)
-_ERRORS: Final = re.compile(rb"^# Errorstats\r\n(?:errorstat_[^\n]*\n)*", re.M)
-_ERROR: Final = re.compile(rb"^errorstat_([^:\r\n]*):count=(\d+)", re.M)
-_STATS: Final = re.compile(rb"^# Stats\r\n(?:[^\r\n]+\r\n)*", re.M)
-_PRIMARY: Final = re.compile(rb"^master_host:[^\n]*\nmaster_port:[^\n]*\nmaster_link_status:[^\n]*\n", re.M)
+# These patterns begin with literal text, which is found ten times as fast as the start of a line.
+_CLIENTS: Final = re.compile(rb"# Clients\r\n(?:[^\r\n]+\r\n)*")
+_REPLICAS: Final = re.compile(rb"connected_slaves:\d+\r?\n(?:slave\d+:[^\n]*\n)*")
+_OF_COMMAND: Final = re.compile(rb"\n(?:cmdstat|latency_percentiles_usec)_([a-z|-]+):[^\n]*")
+_COMMANDS: Final = re.compile(rb"# Commandstats\r\n((?:cmdstat_[^\n]*\n)*)")
+_ERRORS: Final = re.compile(rb"# Errorstats\r\n(?:errorstat_[^\n]*\n)*")
+_ERROR: Final = re.compile(rb"\nerrorstat_([^:\r\n]*):count=(\d+)")
+_STATS: Final = re.compile(rb"# Stats\r\n(?:[^\r\n]+\r\n)*")
+_PRIMARY: Final = re.compile(rb"master_host:[^\n]*\nmaster_port:[^\n]*\nmaster_link_status:[^\n]*\n")
 _NEEDS_PRIMARY: Final = re.compile(rb"glide|SE\.Redis", re.I)  # valkey-glide and StackExchange.Redis
 
 
@@ -257,7 +257,12 @@ def with_facts(facts: Mapping[str, object], reply: bytes) -> bytes:
 def with_fields(facts: Mapping[str, object], text: bytes) -> bytes:
     """Return the `text` of an INFO reply, in which the fields that `facts` names have their value from
     there."""
-    return _FIELD.sub(partial(_field, facts), text)
+    return _fields_named(tuple(facts)).sub(partial(_field, facts), b"\n" + text)[1:]
+
+
+@lru_cache(16)
+def _fields_named(names: tuple[str, ...]) -> re.Pattern[bytes]:
+    return re.compile(rb"\n(%b|listener\d*):([^\r\n]*)" % "|".join(names).encode())
 
 
 def _all_errors(errors: Mapping[str, int], found: re.Match[bytes]) -> bytes:
@@ -292,4 +297,4 @@ def _field(facts: Mapping[str, object], found: re.Match[bytes]) -> bytes:
     fact = facts.get(name)
     if isinstance(fact, Plus):
         fact = f"{float(found[2]) + fact.amount:.{6 if b'.' in found[2] else 0}f}"
-    return found[0] if fact is None else f"{name}:{fact}".encode(errors="surrogateescape")
+    return found[0] if fact is None else f"\n{name}:{fact}".encode(errors="surrogateescape")

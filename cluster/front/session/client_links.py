@@ -27,12 +27,13 @@ def links_by_client(sessions: Iterable[Session]) -> dict[int, list[Session]]:
     return found
 
 
-def client_counts(sessions: Iterable[Session], without_session: Mapping[bytes, int]) -> dict[str, object]:
-    """Return the fields of INFO that count clients: in total, and for each forwarder. `without_session`
-    counts further clients by their forwarder's farewell, which is empty for direct clients."""
-    clients, tracking = Counter[bytes](without_session), Counter[bytes]()
-    for links in links_by_client(sessions).values():
-        clients[links[0].farewell] += 1
-        tracking[links[0].farewell] += any(link.tracking.is_on for link in links)
+def client_counts(
+    farewells: Mapping[int, bytes], tracking_ids: set[int], without_session: Mapping[bytes, int]
+) -> dict[str, object]:
+    """Return the fields of INFO that count clients: in total, and for each forwarder. `farewells` has the
+    farewell of each client's forwarder by the client's ID, or b"" for a direct client. `without_session`
+    counts further clients by that farewell."""
+    clients, tracking = Counter(farewells.values()), Counter(map(farewells.__getitem__, tracking_ids))
+    clients.update(without_session)
     by_forwarder = {forwarder_field(one): ClientCounts(clients[one], tracking[one]) for one in clients if one}
     return {**ClientCounts(clients.total(), tracking.total())._asdict(), **by_forwarder}

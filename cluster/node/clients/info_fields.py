@@ -153,16 +153,7 @@ class Facts:
         """Return the current INFO fields about this node and its clients. They replace the engine's own
         values, because the engine does not see the real clients."""
         totals, context, spec = self.totals, self._context, self._context.spec
-        self._sessionless.open_those_with_state()
-        in_c = self._sessionless.totals()
-        streams = {farewell_for(token): count for token, count in self._sessionless.count_by_token().items()}
-        sessions, now_us = self._sessions.values(), context.host.now_us()
-        special = [one.flags for one in sessions if not one.is_ordinary]
-        records = [session.connection_record for session in sessions]
-        unsent = (one.output.send_progress().unsent for one in sessions if one.output.is_backpressured)
-        commands = self.commands_seen()
-        bytes_in = totals.bytes_in_of_closed + in_c.bytes_in + sum(one.bytes_in for one in records)
-        bytes_out = totals.bytes_out_of_closed + in_c.bytes_out + sum(one.bytes_out for one in records)
+        now_us = context.host.now_us()
         uptime_s = (now_us - self._since_us) // 1_000_000
         paused_ms = max(0, self._pause.until_us - now_us) // 1000
         facts = {
@@ -171,16 +162,9 @@ class Facts:
             "listener0": "name=tcp,bind={},port={}".format(*spec.client_listener),
             "uptime_in_seconds": uptime_s,
             "uptime_in_days": uptime_s // 86_400,
-            "total_commands_processed": commands,
-            "total_net_input_bytes": bytes_in,
-            "total_net_output_bytes": bytes_out,
-            **self._rates.since_last(now_us, commands, bytes_in, bytes_out),
+            **self._sum_up_clients(now_us),
             "rejected_connections": totals.sessions_refused,
-            **client_counts(sessions, {**streams, b"": max(0, in_c.open - sum(streams.values()))}),
             "maxclients": context.settings.sessions_max,
-            "blocked_clients": sum("b" in flags for flags in special),
-            "pubsub_clients": sum("P" in flags for flags in special),
-            "watching_clients": sum(one.watched > 0 for one in sessions),
             "paused_reason": "client_pause" if paused_ms else "none",
             "paused_actions": ("all" if self._pause.holds_reads else "write") if paused_ms else "none",
             "paused_timeout_milliseconds": paused_ms,
@@ -188,8 +172,6 @@ class Facts:
             "acl_access_denied_auth": context.users.logins_refused,
             "master_last_io_seconds_ago": -1 if context.raft.leader is None else 0,  # heartbeats, not pings
             "second_repl_offset": -1,
-            "client_recent_max_input_buffer": max((one.input.buffered for one in sessions), default=0),
-            "client_recent_max_output_buffer": max(unsent, default=0),
             "client_output_buffer_limit_disconnections": totals.overflowed,
             "evicted_clients": self._memory_budget.evicted,
             "mem_clients_normal": self._memory_budget.held_bytes,
@@ -199,6 +181,45 @@ class Facts:
             facts["cluster_connections"] = 2 * len(context.peers)  # Valkey's estimate
             facts["cluster_info"] = ClusterView(context.topology, context.shard_map, spec.id, 2).info_text()
         return self._counters.since_reset(facts) | self._native_fields()
+
+    def _sum_up_clients(self, now_us: int) -> dict[str, object]:
+        """Return the INFO fields that depend on all sessions. It visits each only once, because thousands of
+        sessions do not fit into the processor's caches."""
+        self._sessionless.open_those_with_state()
+        totals, in_c = self.totals, self._sessionless.totals()
+        streams = {farewell_for(token): count for token, count in self._sessionless.count_by_token().items()}
+        streams[b""] = max(0, in_c.open - sum(streams.values()))
+        commands = totals.commands_of_closed + in_c.commands
+        read, written = totals.bytes_in_of_closed + in_c.bytes_in, totals.bytes_out_of_closed + in_c.bytes_out
+        farewells, tracking_ids = dict[int, bytes](), set[int]()
+        blocked = subscribed = watching = buffered = unsent = 0
+        for session in self._sessions.values():
+            record, status = session.connection_record, session.native.status
+            commands += record.commands
+            read += record.bytes_in
+            written += record.bytes_out
+            if not record.is_control:
+                farewells[record.id] = session.farewell
+                if session.tracking.is_on:
+                    tracking_ids.add(record.id)
+            blocked += status.blocked or (session.may_block and session.is_blocked)
+            subscribed += session.subscriber.is_subscribed
+            watching += bool(status.watched or session.watch.key_count)
+            buffered = max(buffered, session.input.buffered)
+            if session.output.is_backpressured:
+                unsent = max(unsent, session.output.send_progress().unsent)
+        return {
+            "total_commands_processed": commands,
+            "total_net_input_bytes": read,
+            "total_net_output_bytes": written,
+            **self._rates.since_last(now_us, commands, read, written),
+            **client_counts(farewells, tracking_ids, streams),
+            "blocked_clients": blocked,
+            "pubsub_clients": subscribed,
+            "watching_clients": watching,
+            "client_recent_max_input_buffer": buffered,
+            "client_recent_max_output_buffer": unsent,
+        }
 
     def _native_totals(self) -> dict[str, int]:
         return {"commands": self._native_commands(), **self.fallbacks.counters()}
