@@ -93,13 +93,14 @@ class UserLog:
     def learn(self, data: bytes) -> None:
         """Apply a committed list of ACL users, and disconnect the clients whose user may no longer log in."""
         was_open, was_known = self._users.is_open, self._users.is_known
+        admitted = set(self._users.access.admitted())
         # End the logins that C repeats, and grant their tickets while the passwords are still valid.
         self._clients.sessionless.forget_decisions()
         self._grant_missing_tickets()
         if self._users.learn(data):
             self._clients.publish_state()
             has_switched = was_known and was_open != self._users.is_open
-            self._disconnect_unauthorized(all_clients=has_switched)
+            self._disconnect_unauthorized(admitted, all_clients=has_switched)
             self.sync_engine()
             self._authority.on_progress()
             self._tickets.on_users_changed()
@@ -135,19 +136,26 @@ class UserLog:
         if self._tickets.forwards_logins:
             self._clients.sessionless.open_direct()
 
-    def _disconnect_unauthorized(self, *, all_clients: bool) -> None:
-        """Disconnect the clients whose ACL user may no longer log in.
+    def _disconnect_unauthorized(self, admitted: set[str], *, all_clients: bool) -> None:
+        """Disconnect the clients whose ACL user may no longer log in. The users `admitted` could do so.
 
         `all_clients=True` disconnects every client. Use it when authentication is turned on or off, because
         existing connections would keep their old permissions.
         """
         users = self._users
-        self._clients.sessionless.open_where(lambda client: all_clients or not users.may_stay(client.user))
         for session_id in sorted(self._clients.sessions):
             session = self._clients.sessions[session_id]
             if all_clients or not users.may_stay(session.user):
                 session.give_up(CloseReason.ACCESS_ENDED)
+        if (ended := {name for name in admitted if not users.may_stay(name)}) or all_clients:
+            self._clients.revocations += 1  # C runs no command until all are disconnected
+            self._clients.sessionless.disconnect_where(
+                lambda record: all_clients or record.state.user in ended, self._on_revoked
+            )
         self._clients.lanes.keep_only(users.engine_names())
+
+    def _on_revoked(self) -> None:
+        self._clients.revocations -= 1
 
     def _set_users_without_transactions(self, denied: frozenset[str]) -> None:
         """Pass the users that lack MULTI, EXEC or UNWATCH to the native path, for all clients."""

@@ -90,3 +90,25 @@ def test_work_that_takes_longer_than_its_estimate_uses_up_the_turn():
     assert turns.left == TURN_WORK - 100
     turns.correct(TURN_WORK, 1_000_000)
     assert turns.left == 0
+
+
+def test_costly_work_waits_behind_later_work_but_is_not_starved():
+    loop, served = Loop(), []
+    turns = Turns(lambda callback: loop.call_later(0, callback), expect=lambda size: None)
+
+    class Waiter:
+        def __init__(self, name: str) -> None:
+            self.name = name
+
+        def take_turn(self) -> None:
+            if self.name.startswith("cheap") or not turns.maybe_wait_last(self):
+                served.append(self.name)
+                turns.spend(TURN_WORK)
+
+    assert not turns.maybe_wait_last(Waiter("alone"))
+    turns.wait(Waiter("cheap 1"))
+    assert turns.maybe_wait_last(Waiter("costly 1")) and turns.maybe_wait_last(Waiter("costly 2"))
+    turns.wait(Waiter("cheap 2"))
+    turns.wait(Waiter("cheap 3"))
+    loop.finish()
+    assert served == ["cheap 1", "costly 1", "cheap 2", "costly 2", "cheap 3"]

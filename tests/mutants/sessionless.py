@@ -23,7 +23,7 @@ MUTANTS = (
     Mutant(
         why="the client of a deleted user stays connected if it has no session",
         file="cluster/access/user_log.py",
-        old="all_clients or not users.may_stay(client.user)",
+        old="all_clients or record.state.user in ended",
         new="all_clients",
         test=TESTS + "test_client_of_a_deleted_user_is_disconnected",
     ),

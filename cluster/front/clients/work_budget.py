@@ -84,7 +84,8 @@ class Turns:
         self.expect = expect
         self._call_soon = call_soon
         self._waiting: deque[Waiting] = deque()
-        self._called = False
+        self._waiting_last: deque[Waiting] = deque()
+        self._called = self._serves_last = False
 
     def spend(self, work: int) -> None:
         self.left -= work
@@ -103,6 +104,14 @@ class Turns:
         self._waiting.append(waiting)
         self._call()
 
+    def maybe_wait_last(self, waiting: Waiting) -> bool:
+        """Defer costly work behind all other waiters, also later ones, and return True. Returns False if
+        nobody waits, or if it is the caller's turn. Each iteration serves at least one such waiter."""
+        if must_wait := bool(self._waiting or self._waiting_last) and not self._serves_last:
+            self._waiting_last.append(waiting)
+            self._call()
+        return must_wait
+
     def _call(self) -> None:
         # Before the next iteration, the loop reads from all active clients and closes all that have
         # disconnected.
@@ -114,9 +123,16 @@ class Turns:
     def _next(self) -> None:
         self._called = False
         self.left = TURN_WORK
-        for _ in range(len(self._waiting)):
+        self._serve(self._waiting)
+        if self._waiting_last:
+            self.left, self._serves_last = max(self.left, 1), True
+            self._serve(self._waiting_last)
+            self._serves_last = False
+        if self._waiting or self._waiting_last:
+            self._call()
+
+    def _serve(self, queue: deque[Waiting]) -> None:
+        for _ in range(len(queue)):
             if self.left <= 0:
                 break
-            self._waiting.popleft().take_turn()
-        if self._waiting:
-            self._call()
+            queue.popleft().take_turn()

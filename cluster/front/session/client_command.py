@@ -18,9 +18,8 @@ from azimuth.cluster.front.protocol.resp import (
     encode_verbatim,
     strict_integer,
 )
-from azimuth.cluster.front.session.client_list import ClientsView, Listed, Selection, merge_lines, own_listing
+from azimuth.cluster.front.session.client_list import ClientsView, Selection, merge_lines, own_listing
 from azimuth.cluster.front.session.client_list import describe as describe
-from azimuth.cluster.front.session.recorded_client import recorded_clients
 from azimuth.cluster.front.session.session import Session
 
 _NAME_BYTES: Final = bytes(range(33, 127))
@@ -45,42 +44,20 @@ def checked_name(name: bytes, what: str = "Client names") -> bytes:
 
 def kill(session: Session, args: list[bytes], view: ClientsView) -> bytes:
     """Run CLIENT KILL with `address:port` or with filters. Filters skip the caller unless SKIPME is `no`."""
-    if len(args) == 1:
-        found = _at_address(args[0], view)
-        if not found:
-            raise Err("No such client")
-        _end(session, found)
-        return OK
-    ended = _chosen(session, args, view)
-    _end(session, ended)
-    return encode_integer(len({one.client_id for one in ended}))
+    own_listing(session, args, view)
+    _end(session, ended := _chosen(session, args, view))
+    if len(args) > 3:
+        return encode_integer(len({one.client_id for one in ended}))
+    if not ended:
+        raise Err("No such client")
+    return OK
 
 
-def _chosen(session: Session, words: list[bytes], view: ClientsView) -> list[Session]:
-    """Return all sessions of the clients that match the filters `words` of a CLIENT KILL."""
-    clients = Selection(words, view, skip_me=True).own_clients(session)
-    return _sessions_of([link for links in clients.values() for link in links], view)
-
-
-def _connections(view: ClientsView) -> list[Listed]:
-    return [*recorded_clients(view.native_path, view.sessions), *view.sessions.values()]
-
-
-def _at_address(address: bytes, view: ClientsView) -> list[Session]:
-    return _sessions_of([one for one in _connections(view) if one.address.encode() == address], view)
-
-
-def _sessions_of(connections: list[Listed], view: ClientsView) -> list[Session]:
-    """Return the sessions of the `connections` that are still open, and create those that are missing."""
-    sessions = []
-    for one in connections:
-        if isinstance(one, Session):
-            sessions.append(one)
-        elif (path := view.native_path) is not None and isinstance(
-            new := path.session_of(one.number), Session
-        ):
-            sessions.append(new)
-    return sessions
+def _chosen(session: Session, args: list[bytes], view: ClientsView) -> list[Session]:
+    """Return the sessions that the CLIENT KILL `args` ends. `own_listing` must have created them."""
+    if len(args) == 3:
+        return [one for one in view.sessions.values() if one.address.encode() == args[2]]
+    return Selection(args[2:], view, skip_me=True).own_sessions(session)
 
 
 def _end(session: Session, ended: list[Session]) -> None:
@@ -105,11 +82,9 @@ def ask_leader_too(session: Session, args: list[bytes], view: ClientsView) -> tu
         listing = own_listing(session, args, view)
         merged = partial(merge_lines, listing.lines, listing.ids, selection)
         return encode_command([*args[:2], *selection.link_words]), partial(change_text, change=merged)
-    local_ids = {one.client_id for one in _connections(view)}  # other clients have no link to the leader
-    if len(args) == 3:
-        ended = _at_address(args[2], view)
-    else:
-        ended = _chosen(session, args[2:], view)
+    # Other clients have no link to the leader.
+    local_ids = own_listing(session, args, view).ids | {one.client_id for one in view.sessions.values()}
+    ended = _chosen(session, args, view)
     # The leader must not judge this node's clients by their links, which may be idle while they are not.
     asked = [*args, b"NOT-ID", *(b"%d" % one for one in sorted(local_ids))] if len(args) > 3 else args
 
@@ -149,7 +124,7 @@ def client(session: Session, args: list[bytes], view: ClientsView) -> bytes:
             lines = own_listing(session, args, view).lines
             return encode_verbatim(b"".join(lines[one] for one in sorted(lines)), session.protocol)
         case b"kill":
-            return kill(session, args[2:], view)
+            return kill(session, args, view)
         case b"reply":
             if args[2].lower() not in (b"on", b"off", b"skip"):
                 raise Err("syntax error")

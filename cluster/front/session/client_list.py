@@ -18,11 +18,7 @@ from azimuth.cluster.front.session.client_links import links_by_client
 from azimuth.cluster.front.session.host import Listing, SharedServerState
 from azimuth.cluster.front.session.memory_usage import memory_usage
 from azimuth.cluster.front.session.node_commands import LINE_WORK
-from azimuth.cluster.front.session.recorded_client import (
-    RecordedClient,
-    each_recorded_client,
-    recorded_clients,
-)
+from azimuth.cluster.front.session.recorded_client import RecordedClient, each_recorded_client
 from azimuth.cluster.front.session.session import Session
 
 _FLAGS: Final = b"OSMPxbtRBdcuAUreTIN"
@@ -30,7 +26,6 @@ _FLAGS: Final = b"OSMPxbtRBdcuAUreTIN"
 _TYPES: Final = ("normal", "pubsub", "master", "primary", "replica", "slave")
 _CAPABILITIES: Final = b"r"
 FILTER_WORK: Final = 4  # per client (front/clients/work_budget.py)
-RECORD_WORK: Final = 30  # to read the record of a client without a session
 # How the numbers of a client's connections are combined. Other fields come from the first connection.
 _COMBINED: Final[dict[bytes, Callable[[Iterable[int]], int]]] = {
     b"idle": min,
@@ -308,15 +303,11 @@ class Selection:
         else:
             raise Err("syntax error")
 
-    def own_clients(self, caller: Session) -> dict[int, Sequence[Listed]]:
-        """Return the connections of the matching clients of this node or router, by client ID."""
-        view = self._view
-        clients: dict[int, Sequence[Listed]] = {
-            one.client_id: [one] for one in recorded_clients(view.native_path, view.sessions)
-        }
-        view.turns.spend(FILTER_WORK * len(view.sessions) + RECORD_WORK * len(clients))
-        clients.update(links_by_client(view.sessions.values()))
-        return {number: links for number, links in sorted(clients.items()) if self.matches(caller, links)}
+    def own_sessions(self, caller: Session) -> list[Session]:
+        """Return the sessions of the matching clients of this node or router."""
+        self._view.turns.spend(FILTER_WORK * len(self._view.sessions))
+        clients = links_by_client(self._view.sessions.values()).values()
+        return [link for links in clients if self.matches(caller, links) for link in links]
 
     def matches(self, caller: Session, links: Sequence[Listed]) -> bool:
         """Return whether the client with the connections `links` passes all filters."""
@@ -352,9 +343,17 @@ def _activity_of(links: Sequence[Listed], view: ClientsView) -> _Activity:
 
 
 def begin_listing(caller: Session, args: list[bytes], view: ClientsView) -> Listing:
-    """Begin to list the clients of this node or router for the CLIENT LIST `args`. Raises Err if a filter is
-    invalid."""
-    selection = Selection(args[2:], view, skip_me=False)
+    """Begin to list the clients of this node or router for the CLIENT LIST `args`. For a CLIENT KILL, the
+    steps only give the matching clients a session. Raises Err if a filter is invalid."""
+    is_kill, words = args[1].lower() == b"kill", args[2:]
+    selection = Selection([b"ADDR", *words] if is_kill and len(words) == 1 else words, view, skip_me=False)
+
+    def opening_steps() -> Iterator[None]:
+        for client in each_recorded_client(path := view.native_path, view.sessions):
+            listing.ids.add(client.client_id)
+            if path is not None and selection.matches(caller, [client]):
+                path.session_of(client.number)
+            yield
 
     def add(links: Sequence[Listed]) -> None:
         listing.ids.add(number := links[0].client_id)
@@ -370,12 +369,12 @@ def begin_listing(caller: Session, args: list[bytes], view: ClientsView) -> List
                 add(links)
                 yield
 
-    listing = Listing(args, steps(), set(), {})
+    listing = Listing(args, opening_steps() if is_kill else steps(), set(), {})
     return listing
 
 
 def own_listing(caller: Session, args: list[bytes], view: ClientsView) -> Listing:
-    """Return the complete listing for the CLIENT LIST `args`, which may have begun while it waited."""
+    """Return the complete listing for the command `args`, which may have begun while it waited."""
     listing, caller.node_commands.listing = caller.node_commands.listing, None
     if listing is None or listing.args is not args:
         listing = begin_listing(caller, args, view)

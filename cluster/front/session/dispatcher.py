@@ -261,7 +261,9 @@ class Dispatcher:
         if _waits_for_others(spec) and self._pipeline.commands.has_ended:  # the client counts as disconnected
             self._pipeline.close_when_drained()
             return
-        if spec.full_name == "client|list" and self._node_commands.maybe_hold_for_listing(command):
+        if spec.full_name in command_sets.OF_ALL_NODES and self._node_commands.maybe_hold_for_listing(
+            command
+        ):
             return
         if host.is_forwarding and _is_forwarded(spec):
             if _waits_for_others(spec):

@@ -44,7 +44,7 @@ from azimuth.cluster.types import NullLog, Slot
 
 
 class Listing(NamedTuple):
-    """The clients of a node or a router for one CLIENT LIST. They are complete once `steps` is exhausted."""
+    """A node's or a router's clients for one CLIENT LIST or KILL, complete once `steps` is exhausted."""
 
     args: list[bytes]
     steps: Iterator[None]  # each adds one client

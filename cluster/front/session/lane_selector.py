@@ -172,6 +172,9 @@ class LaneSelector:
             self._on_lanes_lost()
         if self.maybe_hold_for_agreement(command):
             return None
+        if not self.is_at_leader and self._host.turns.maybe_wait_last(self._pipeline):
+            self._pipeline.hold(command, Stall.TURN)  # after a failover, thousands need a link at once
+            return None
         lane = self.open(Route.LEADER, dedicated=True)
         if not self.awaits_leader:
             return lane if self.switch_to(lane, command) else None

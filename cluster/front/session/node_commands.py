@@ -70,11 +70,11 @@ class NodeCommands:
         self._answer = answer
         self._cache_reply = cache_reply
         self._closes_after_reply = False
-        self.listing: Listing | None = None  # for the CLIENT LIST that is held
+        self.listing: Listing | None = None  # for the CLIENT LIST or KILL that is held
 
     def maybe_hold_for_listing(self, command: Command) -> bool:
-        """List some clients for a CLIENT LIST, and hold it for another turn if more may follow. Returns
-        whether it is held. With few clients, the command lists them itself."""
+        """List some clients for a CLIENT LIST or KILL, and hold it for another turn if more may follow.
+        Returns whether it is held. With few clients, the command lists them itself."""
         host, begin = self._host, self._host.server_state.list_clients
         without_session = 0 if host.native_path is None else host.native_path.core.admission.count
         if begin is None or len(host.sessions) + without_session <= LINES_PER_TURN:

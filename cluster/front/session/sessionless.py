@@ -16,8 +16,10 @@ from typing import Final
 from azimuth.cluster.errors import ReplyError
 from azimuth.cluster.front.clients.client_errors import call_for
 from azimuth.cluster.front.clients.client_record import RecordFields
+from azimuth.cluster.front.clients.close_reasons import CloseReason
+from azimuth.cluster.front.clients.connection_record import ConnectionRecord
 from azimuth.cluster.front.clients.timers import Timers
-from azimuth.cluster.front.clients.work_budget import RecurringPass, Turns
+from azimuth.cluster.front.clients.work_budget import RecurringPass, Turns, run_gradually
 from azimuth.cluster.front.native.admission import (
     KnownHost,
     NewLogin,
@@ -55,6 +57,8 @@ class SessionlessClients:
         self._take_over = take_over
         self._on_opened: dict[int, Callable[[Session], None]] = {}  # by the client's id in C; called once
         self._turns = turns
+        self._timers = timers
+        self._revoked: dict[Callable[[ConnectionRecord], bool], set[int]] = {}  # see `disconnect_where`
         self._opening = RecurringPass(timers)
         self._without_lanes: set[int] = set()  # the bound streams that must end when they get a session
         self._to_open: OrderedDict[int, None] = OrderedDict()  # by their ids in C
@@ -160,6 +164,8 @@ class SessionlessClients:
         call_for(session, self._take_over, session, client)
         if lacks_lanes:
             session.on_engine_lost("")
+        if any(number in among and is_revoked(client.record) for is_revoked, among in self._revoked.items()):
+            session.give_up(CloseReason.ACCESS_ENDED)
 
     def when_opened(self, number: int, callback: Callable[[Session], None]) -> Callable[[], None]:
         """Pass the session of the client with the id `number` in C to `callback`, if it ever gets one.
@@ -226,6 +232,25 @@ class SessionlessClients:
         if self._native_path is not None:
             read, numbers = self._native_path.core.admission.read, self._find(SessionlessFilter.ALL)
             self._open([one for one in numbers if (client := read(one)) is not None and is_affected(client)])
+
+    def disconnect_where(
+        self, is_revoked: Callable[[ConnectionRecord], bool], on_done: Callable[[], None] = lambda: None
+    ) -> None:
+        """Disconnect the clients whose record `is_revoked`, over several iterations of the event loop. A
+        client that gets a session earlier is checked at that moment."""
+
+        def unchecked() -> Iterator[int]:
+            yield from sorted(self._revoked[is_revoked])
+            del self._revoked[is_revoked]
+            on_done()
+
+        def check(number: int) -> None:
+            client = self._native_path.core.admission.read(number) if self._native_path else None
+            if client is not None and is_revoked(client.record):
+                self.open_session(number)
+
+        self._revoked[is_revoked] = set(self._find(SessionlessFilter.ALL))
+        run_gradually(self._timers, unchecked(), check)
 
     def sweep(self, *, needs_direct: bool) -> None:
         """Give a session to the clients to which a timeout applies. If the caller `needs_direct`, give one to

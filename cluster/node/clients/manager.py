@@ -128,6 +128,7 @@ class Clients(Part):
 
     disk_refusal = Published(DiskRefusal())  # set while disks are full (node/disk_guard.py)
     write_refusal = Published("")  # set during a migration from another server (migration/manager.py)
+    revocations = Published(0)  # that are still disconnecting clients without a session (access/user_log.py)
     _dismisses = Published(False)
 
     def __init__(
@@ -377,11 +378,11 @@ class Clients(Part):
             return may_not_stay(address.rpartition(":")[0])
 
         self.sessionless.forget_decisions()
-        self.sessionless.open_where(lambda client: is_refused(client.address))
         for session_id in sorted(self.sessions):
             session = self.sessions[session_id]
             if is_refused(session.address):
                 session.give_up(CloseReason.ACCESS_ENDED)
+        self.sessionless.disconnect_where(lambda record: is_refused(record.address))
         if self.native_path is not None:
             self.native_path.upstreams.disconnect_addresses(is_refused)
 
@@ -1031,6 +1032,7 @@ class Clients(Part):
         return Policy(
             holds_commands=context.installing
             or not context.users.lanes_open
+            or self.revocations > 0
             or self.now_us() >= self._staleness.expiry_us
             or (self.forwarder is None and self._clocks.is_ahead_of_leader)
             or (bool(context.read_refusal) and not self.is_forwarding)
