@@ -12,8 +12,6 @@ from dataclasses import replace
 from functools import partial
 from typing import NamedTuple
 
-import redis
-
 from azimuth.cluster.live.bench.azimuth import OurCluster, PausedCluster, our_cluster
 from azimuth.cluster.live.bench.baselines import client, durable_valkey, free_ports, plain_valkey
 from azimuth.cluster.live.bench.errors import BenchError
@@ -139,13 +137,12 @@ def _new_router(ours: OurCluster) -> Side:
 
 def _with_tls(valkey: Side, ours: OurCluster) -> Side | None:
     """Open a TLS port at `valkey` with a node's certificate. Returns None if it was built without TLS."""
+    if b"Failed to load certificate" not in find_engine(None).read_bytes():  # CONFIG SET would crash it
+        return None
     stem, [port] = ours.launcher.config.tls_in(ours.launcher.directory) / ours.primary().id, free_ports(1)
     files = "tls-cert-file", f"{stem}.crt", "tls-key-file", f"{stem}.key"
     with client(valkey.port) as admin:
-        try:
-            admin.execute_command("CONFIG", "SET", *files, "tls-auth-clients", "no", "tls-port", port)
-        except redis.ResponseError:
-            return None
+        admin.execute_command("CONFIG", "SET", *files, "tls-auth-clients", "no", "tls-port", port)
     return replace(valkey, port=port, tls=str(stem.with_name("ca.crt")))
 
 
