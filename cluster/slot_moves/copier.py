@@ -34,7 +34,14 @@ from azimuth.cluster.value_types.table import value_type
 SCAN_KEYS: Final = 2_000
 FOLLOWED_BYTES: Final = 16 << 10  # a written key of this size is followed from then on
 SNAPSHOT_BYTES: Final = 4 << 20  # the first copy of a larger key comes from a snapshot
-DIRTY_KEYS_MAX: Final = 50_000  # more keys and fields are copied between the steps of a scan
+# More dirty keys and fields are copied between the steps of a scan, only to limit their memory. That is often
+# in vain, because the scan reaches them later or clients write them again. So a large shard allows more.
+DIRTY_KEYS_MAX: Final = 50_000  # for every `SHARD_KEYS_UNIT` keys of the shard
+SHARD_KEYS_UNIT: Final = 200_000
+SHARD_UNITS_MAX: Final = 10
+# The work between two rests. The target still executes pieces at the beginning of a rest, so a short rest
+# would not help clients that share its processors.
+WORK_PERIOD_US: Final = 250_000
 RESAMPLED_BYTES: Final = 4 << 10  # a larger key is measured again, since its first elements may be untypical
 SAMPLES: Final = 1_000
 READ_FIELDS_MAX: Final = 100  # in one read
@@ -89,6 +96,7 @@ class Copier:
         """`bytes_per_s` limits the first copy of the keys, unless it is 0."""
         self.engine, self.target, self.slots = engine, target, slots
         self.writes = Writes(host, slots)
+        self.shard_units = 1  # how many times the shard has `SHARD_KEYS_UNIT` keys, within limits
         self.large: Sizes = {}  # to be read from the next snapshot
         self.rebuilt: dict[bytes, WindowLimit] = {}  # built by commands, and not compared since
         self.names = Names(host.served_term(), slots)  # of every key that the target has received
@@ -144,6 +152,7 @@ class Copier:
         engine, progress = self.engine, self._progress
         call = yield from engine.read([(b"DBSIZE",), (b"CONFIG", b"GET", b"maxmemory-policy")])
         first_count, policy = call.replies
+        self.shard_units = min(max(1, first_count // SHARD_KEYS_UNIT), SHARD_UNITS_MAX)
         if b"lfu" in b"".join(policy):
             self._standing = b"FREQ"
         scanned, keys, reads = 0, list[bytes](), [scan_command(b"0"), (b"DBSIZE",)]
@@ -185,7 +194,8 @@ class Copier:
         """Keep up with the clients' writes after a step of the copy or the comparison, and leave the clients
         their share of the time."""
         yield from self._keep_up(copies_backlog=copies_backlog)
-        now_us = self._host.now_us()
+        if (now_us := self._host.now_us()) < self._rested_us + WORK_PERIOD_US:
+            return
         self._rested_us = now_us + self._pace.add_work(now_us - self._rested_us)
         while (rest_us := self._rested_us - self._host.now_us()) > 0:
             yield rest_us
@@ -198,7 +208,8 @@ class Copier:
             yield from self.advance(Offset(min(end, writes.offset + PARSE_BYTES)))
         began_us = host.now_us()
         until_us = began_us + self._backlog_credit_us + began_us - self._kept_up_us
-        while copies_backlog and writes.can_postpone_more and writes.dirty_count > DIRTY_KEYS_MAX:
+        dirty_max = DIRTY_KEYS_MAX * self.shard_units
+        while copies_backlog and writes.can_postpone_more and writes.dirty_count > dirty_max:
             if host.now_us() > until_us:
                 break
             yield from self._copy_oldest()

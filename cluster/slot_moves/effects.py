@@ -1,9 +1,9 @@
 """The kinds of effects that slot moves tell apart, and the marker of a move's own writes."""
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from typing import Final
 
-from azimuth.cluster.shard.routing.slots import key_slot
+from azimuth.cluster.shard.routing.slots import key_slots
 from azimuth.cluster.types import MARK_PREFIX, Slot
 
 DELETING: Final = frozenset({b"DEL", b"UNLINK", b"HDEL"})  # also caused by expiry and eviction
@@ -11,7 +11,6 @@ FLUSHING: Final = frozenset({b"FLUSHALL", b"FLUSHDB", b"SWAPDB"})
 WITHOUT_KEYS: Final = frozenset(b"EXEC FUNCTION MULTI PING PUBLISH REPLCONF SELECT SPUBLISH".split())
 # Begins the transaction of each piece. Clients cannot publish on this channel.
 PIECE_MARKER: Final = (b"SPUBLISH", f"{MARK_PREFIX}slot-move".encode(), b"")
-_SPELLINGS_MAX: Final = 4_096
 _WRITING_FIRST_KEY: Final = frozenset(
     b"BITOP GEOSEARCHSTORE SDIFFSTORE SINTERSTORE SUNIONSTORE ZDIFFSTORE ZINTERSTORE ZRANGESTORE "
     b"ZUNIONSTORE".split()
@@ -19,20 +18,22 @@ _WRITING_FIRST_KEY: Final = frozenset(
 _WRITING_LAST_KEY: Final = frozenset(b"GEORADIUS GEORADIUSBYMEMBER SORT".split())
 
 
-class SlotFilter:
-    """A quick test that rules out most effects on other slots, so that they cost a move little time."""
-
-    def __init__(self, slots: frozenset[Slot], has_first_key_only: Callable[[list[bytes]], bool]) -> None:
-        self._slots, self._has_first_key_only = slots, has_first_key_only
-        self._is_simple: dict[bytes, bool] = {}  # by the spelling of a command
-
-    def may_concern(self, effect: list[bytes]) -> bool:
-        """Return False if `effect` certainly has no key in the slots."""
-        if (is_simple := self._is_simple.get(effect[0])) is None:
-            is_simple = self._has_first_key_only(effect)
-            if len(self._is_simple) < _SPELLINGS_MAX:
-                self._is_simple[effect[0]] = is_simple
-        return not is_simple or key_slot(effect[1]) in self._slots
+def split_effects(
+    effects: Sequence[list[bytes]],
+    slots: frozenset[Slot],
+    has_first_key_only: Callable[[list[bytes]], bool],
+    followed: Container[bytes] = (),
+) -> tuple[list[list[bytes]], list[list[bytes]]]:
+    """Return the effects whose only key is their first argument and is in `slots`, and then the effects that
+    must be examined one by one: those with other keys, or with a key that is `followed`. All remaining
+    effects are left out, so that the writes to other slots cost a move little time."""
+    examples = {it[0]: it for it in effects}
+    ignored = {name for name in examples if name.upper() in WITHOUT_KEYS}
+    names = {name for name in examples.keys() - ignored if has_first_key_only(examples[name])}
+    simple = [it for it in effects if it[0] in names and it[1] not in followed]
+    others = [it for it in effects if (it[1] in followed if it[0] in names else it[0] not in ignored)]
+    found = key_slots([it[1] for it in simple])
+    return [it for it, slot in zip(simple, found, strict=True) if slot in slots], others
 
 
 def written_keys(name: bytes, keys: Sequence[bytes]) -> Sequence[bytes]:

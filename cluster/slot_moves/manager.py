@@ -304,11 +304,13 @@ class SlotMoves(SlotLedger):
             self.export.stop("the primary has lost its role, or its engine")
 
     def on_own_effects(self, payload: bytes) -> None:
-        if self.export is not None:
+        # A timer fetches the newest entries from C. So one after each entry would make Python handle every
+        # commit of the clients by itself, instead of a tick's commits together.
+        if self.export is not None and self.export.awaits_commit:
             self.export.resume_after(0)
         if self.incoming.pieces is not None:
             self.incoming.pieces.on_effects(payload)
-            if self.incoming.running_bytes:
+            if self.incoming.pieces.awaits_commit:
                 self.host.call_later(0, self.incoming.resume)
 
     def resume(self) -> None:

@@ -10,7 +10,7 @@ from azimuth.cluster.engine.info import parse_info
 from azimuth.cluster.slot_moves.engine_link import EngineCall, EngineLink
 
 WORK_US_MIN: Final = 10_000  # shorter steps are added up
-REST_US_MAX: Final = 200_000
+REST_US_MAX: Final = 500_000
 CLIENT_COMMAND_US: Final = 300  # the rest that each command of a client earns
 
 

@@ -8,6 +8,7 @@ memory or its disk. The last piece *seals* the copy: flushes then wait until the
 from collections import deque
 from collections.abc import Sequence
 from dataclasses import replace
+from itertools import chain
 from typing import Any, Final, NamedTuple
 
 import hiredis
@@ -26,9 +27,8 @@ from azimuth.cluster.slot_moves.effects import (
     DELETING,
     FLUSHING,
     PIECE_MARKER,
-    WITHOUT_KEYS,
-    SlotFilter,
     outside_pieces,
+    split_effects,
 )
 from azimuth.cluster.slot_moves.engine_link import EngineCall, EngineLink, errors_in
 from azimuth.cluster.slot_moves.messages import PIECES_IN_FLIGHT_MAX, Command, MoveAnswer, MovePiece
@@ -54,7 +54,6 @@ class Pieces:
         self.move = incoming.move
         self.is_sealed = False
         self._ledger, self._host, self._engine, self._slots = ledger, ledger.host, engine, incoming.slots
-        self._may_concern = SlotFilter(incoming.slots, ledger.host.has_first_key_only).may_concern
         self._sender = NodeId("")
         self._next = offer + 1
         self._waiting: dict[int, MovePiece] = {}
@@ -75,6 +74,11 @@ class Pieces:
         """The size of the pieces that the engine may still execute, or that are not committed yet."""
         return sum(running.call.size for running in self._running)
 
+    @property
+    def awaits_commit(self) -> bool:
+        """Whether the engine has executed a piece that has not been answered yet."""
+        return bool(self._running) and self._running[0].call.is_answered
+
     def fail(self, failure: MoveFailed) -> None:
         """Refuse every piece that has not been answered yet."""
         self._failure = self._failure or failure
@@ -92,12 +96,12 @@ class Pieces:
 
     def on_effects(self, payload: bytes) -> None:
         """Fail the move if the committed entry `payload` has a client's change of an arriving key."""
-        effects = filter(self._may_concern, outside_pieces(commands_in(payload)))
-        for effect in effects if self._failure is None else ():
+        effects = list(outside_pieces(commands_in(payload))) if self._failure is None else []
+        for effect in chain(*split_effects(effects, self._slots, self._host.has_first_key_only)):
             name = effect[0].upper()
             if name in FLUSHING:
                 self.fail(MoveFailed("a client has flushed it meanwhile", is_temporary=True))
-            elif name in WITHOUT_KEYS or (name in DELETING and self._has_expiry):
+            elif name in DELETING and self._has_expiry:
                 continue
             elif keys := keys_in(self._slots, self._host.keys_of(effect) or ()):
                 self.fail(

@@ -19,6 +19,7 @@ from azimuth.cluster.types import ShardId
 
 RESEND_US: Final = 100_000  # doubles with each repetition
 RESEND_DOUBLINGS_MAX: Final = 3
+LATENCY_US_MAX: Final = 1_000_000
 REQUEST_ROUND_TRIPS: Final = 2  # one to the target and back, and one for its commit
 PIECE_BYTES: Final = 1 << 20  # of the engine's memory
 PIECE_COMMANDS: Final = 2_000
@@ -36,6 +37,7 @@ def memory_of(command: Sequence[bytes]) -> int:
 class _Unanswered:
     request: MoveRequest
     on_replies: Callable[[Sequence[Any]], None] | None
+    asked_us: int
     resend_us: int = 0
     attempts: int = 0
 
@@ -47,6 +49,7 @@ class Requests:
         self._number = 0
         self._unanswered: dict[int, _Unanswered] = {}
         self._silent_since_us = 0
+        self._latency_us = 0  # of the last answer; a busy target would lose more time with repeated pieces
         self._writes: list[Command] = []  # the beginning of the next piece
         self._memory_bytes = 0
 
@@ -64,7 +67,8 @@ class Requests:
         if not self._unanswered:
             self._silent_since_us = self._host.now_us()
         self._number += 1
-        self._unanswered[self._number] = _Unanswered(MoveRequest(self._move, self._number, body), on_replies)
+        request = MoveRequest(self._move, self._number, body)
+        self._unanswered[self._number] = _Unanswered(request, on_replies, self._host.now_us())
         self.resend_due()
 
     def abandon(self) -> None:
@@ -110,6 +114,7 @@ class Requests:
         if answer.move != self._move or (asked := self._unanswered.pop(answer.number, None)) is None:
             return
         self._silent_since_us = self._host.now_us()
+        self._latency_us = min(self._silent_since_us - asked.asked_us, LATENCY_US_MAX)
         if answer.error:
             raise MoveFailed(f"shard {self._to}: {answer.error}", is_temporary=answer.is_temporary)
         if asked.on_replies is not None:
@@ -124,6 +129,7 @@ class Requests:
                 if isinstance(body, MovePiece):
                     wait_us += body.memory_bytes // _RESEND_BYTES_PER_US
                     wait_us <<= min(asked.attempts, RESEND_DOUBLINGS_MAX)
+                    wait_us += 0 if body.is_last else 2 * self._latency_us
                     host.expect_work(body.memory_bytes)
                 asked.attempts += 1
                 asked.resend_us = now_us + wait_us + REQUEST_ROUND_TRIPS * host.round_trip_us

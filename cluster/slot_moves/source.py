@@ -120,6 +120,11 @@ class Export:
         return self.phase is not Phase.DECIDE
 
     @property
+    def awaits_commit(self) -> bool:
+        """Whether the move should continue as soon as more effects have committed."""
+        return self.is_pausing or (self._copy is not None and self._copy.writes.awaits_commit)
+
+    @property
     def _is_undecided(self) -> bool:
         return self.phase not in (Phase.DECIDE, Phase.TELL, Phase.END, Phase.OVER)
 
@@ -195,7 +200,8 @@ class Export:
     def _throttle(self, copy: Copier) -> None:
         """Throttle the writers of the moving slots while the backlog is above its limit."""
         writes, target = copy.writes, self._target
-        is_behind = writes.dirty_count > 2 * DIRTY_KEYS_MAX or writes.unparsed_bytes > LAG_BYTES
+        is_behind = writes.dirty_count > 2 * DIRTY_KEYS_MAX * copy.shard_units
+        is_behind |= writes.unparsed_bytes > LAG_BYTES
         if self._written_max is not None:
             is_behind |= (
                 target.written + 2 * (writes.dirty_count + writes.unparsed_effects) > self._written_max

@@ -11,6 +11,7 @@ key that is not followed makes its destination dirty.
 
 from collections import deque
 from collections.abc import Iterable, Sequence
+from itertools import chain
 from typing import Final
 
 import hiredis
@@ -23,9 +24,8 @@ from azimuth.cluster.slot_moves.context import MoveFailed, SlotsHost, Steps
 from azimuth.cluster.slot_moves.effects import (
     DELETING,
     FLUSHING,
-    WITHOUT_KEYS,
-    SlotFilter,
     logged_at_source,
+    split_effects,
     written_keys,
 )
 from azimuth.cluster.slot_moves.messages import Command
@@ -66,8 +66,8 @@ class Writes:
         self.feeding_lists: dict[bytes, None] = {}
         self.watched: dict[bytes, bool] = {}  # with whether the key expires; removed when it becomes dirty
         self.changes = 0  # the effects that expiry and eviction cannot explain
+        self.awaits_commit = False
         self._host, self._slots = host, slots
-        self._may_concern = SlotFilter(slots, host.has_first_key_only).may_concern
         # The recently parsed bytes, and the number and bytes of their effects on the moving slots
         self._sample_bytes, self._moving_effects, self._moving_bytes = 1, 0, 0
         self._log = host.read_log()
@@ -109,7 +109,9 @@ class Writes:
         self.read_ahead()
         while not self._unparsed:
             self._host.await_commit(end)
+            self.awaits_commit = True
             yield None
+            self.awaits_commit = False
             self.read_ahead()
         effects = bytes(self._unparsed[: min(PARSE_BYTES, end - self.offset)])
         del self._unparsed[: len(effects)]
@@ -120,9 +122,10 @@ class Writes:
             )  # fmt: skip
         self._sample_bytes += len(effects)
         commands = list(commands_in(effects, 0, reader=self._reader))
-        for effect in filter(self._may_concern, commands):
-            if (name := effect[0].upper()) not in WITHOUT_KEYS:
-                self._on_effect(name, effect)
+        simple, others = split_effects(commands, self._slots, self._host.has_first_key_only, self.followed)
+        self._on_simple_effects(simple)
+        for effect in others:
+            self._on_effect(effect[0].upper(), effect)
         self._work_bytes += SMALL_EFFECT_BYTES * len(commands) + len(effects) // LARGE_EFFECTS_FACTOR
         if self._work_bytes >= PARSE_BYTES:
             self._work_bytes = 0
@@ -158,8 +161,8 @@ class Writes:
                 yield 0
 
     def mark_dirty(self, keys: Iterable[bytes]) -> None:
-        for key in keys:
-            self.dirty[key] = None
+        self.dirty.update(written := dict.fromkeys(keys))
+        for key in written if self.watched or self.followed else ():
             self.watched.pop(key, None)
             if self.followed.pop(key, None):
                 self.dirty_fields.pop(key, None)
@@ -174,6 +177,13 @@ class Writes:
             dirty.pop(field, None)
         if not dirty:
             self.dirty_fields.pop(key, None)
+
+    def _on_simple_effects(self, effects: Sequence[list[bytes]]) -> None:
+        """Process effects that each write one moving key that is not followed, in any order."""
+        self._moving_effects += len(effects)
+        self._moving_bytes += sum(map(len, chain.from_iterable(effects)))
+        self.changes += len([it for it in effects if it[0].upper() not in DELETING])
+        self.mark_dirty([it[1] for it in effects])
 
     def _on_effect(self, name: bytes, effect: list[bytes]) -> None:
         if name in FLUSHING:

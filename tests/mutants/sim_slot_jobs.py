@@ -45,8 +45,8 @@ MUTANTS = (
     Mutant(
         why="a renewed expiry time is not copied",
         file="cluster/slot_moves/writes.py",
-        old="        keys = self._host.keys_of(effect)\n",
-        new="        keys = () if name in _SETTING_EXPIRY else self._host.keys_of(effect)\n",
+        old="self.mark_dirty([it[1] for it in effects])",
+        new="self.mark_dirty([it[1] for it in effects if it[0].upper() not in _SETTING_EXPIRY])",
         test=_WITH_CLIENTS,
     ),
     Mutant(

@@ -1,5 +1,7 @@
 """Slot moves that must end although clients keep writing, to the moving slot or to another one."""
 
+from collections import Counter
+from functools import partial
 from itertools import count
 from unittest.mock import Mock
 
@@ -9,6 +11,7 @@ from azimuth.cluster.shard.routing.slots import key_slot
 from azimuth.cluster.slot_moves import (
     cleanup,
     copier,
+    effects,
     pace,
     reads,
     requests,
@@ -17,7 +20,7 @@ from azimuth.cluster.slot_moves import (
     verifier,
     writes,
 )
-from azimuth.cluster.slot_moves.messages import MovePiece
+from azimuth.cluster.slot_moves.messages import MoveAnswer, MovePiece
 from azimuth.cluster.slot_moves.source import Phase
 from tests.node.sharded_world import FIRST, SECOND, SECOND_SHARD, with_shards
 
@@ -273,6 +276,86 @@ def test_move_rests_for_its_clients_at_most_as_long_as_it_has_worked(client_comm
 
     paced = pace.Pace(Mock(send=probe))
     assert [paced.add_work(20_000) for _ in range(4)] == [0, 0, rest_us, rest_us]
+
+
+def delay_answers(world, delay_us):
+    """Delay the target's answers, and return a counter of how often each piece has been sent."""
+    deliver, sent = world.deliver, Counter()
+
+    def deliver_later(sender, to, message):
+        if isinstance(getattr(message, "body", None), MovePiece):
+            sent[message.number] += 1
+        if isinstance(message, MoveAnswer):
+            world.at(world.now + delay_us, partial(deliver, sender, to, message))
+        else:
+            deliver(sender, to, message)
+
+    world.deliver = deliver_later
+    return sent
+
+
+def test_pieces_are_not_repeated_for_a_target_that_is_always_slow(monkeypatch):
+    monkeypatch.setattr(requests, "PIECE_COMMANDS", 4)
+    world = with_shards()
+    set_keys(world.client(world.primary(FIRST)), range(20))
+    sent = delay_answers(world, 2 * requests.RESEND_US)
+    export = world.primary(FIRST).node.moves.start({key_slot(b"b")}, SECOND_SHARD)
+    world.run_until(lambda: export.phase is Phase.CATCH_UP)
+    assert len(sent) >= 5 and set(sent.values()) == {1}
+
+
+def test_source_rests_only_after_a_whole_period_of_work(monkeypatch):
+    monkeypatch.setattr(requests, "PIECE_COMMANDS", 2)
+    monkeypatch.setattr(copier, "SCAN_KEYS", 2)
+    paced = Mock(add_work=Mock(side_effect=lambda work_us: work_us))
+    monkeypatch.setattr(copier, "Pace", lambda engine: paced)
+    world = with_shards()
+    set_keys(world.client(world.primary(FIRST)), range(40))
+    delay_answers(world, SECOND // 20)
+    export = world.primary(FIRST).node.moves.start({key_slot(b"b")}, SECOND_SHARD)
+    world.run_until(lambda: not export.left)
+    assert min(call.args[0] for call in paced.add_work.call_args_list) >= copier.WORK_PERIOD_US
+
+
+def test_commits_of_clients_start_no_timers_while_a_move_waits_for_something_else():
+    world = with_shards()
+    moves, client = world.primary(FIRST).node.moves, world.client(world.primary(FIRST))
+    client.call("SET", "{b}", "x" * 100)
+    export = moves.start({key_slot(b"b")}, SECOND_SHARD, bytes_per_s=1)
+    world.run(SECOND)
+    export.resume_after = Mock(wraps=export.resume_after)
+    for number in range(10):
+        set_keys(client, [number])
+    world.run(SECOND)
+    assert len(export._copy.writes.dirty) == 10 and not export.resume_after.called
+
+
+@pytest.mark.parametrize(("shard_keys", "is_copied"), [(1, True), (40, False)])
+def test_large_shard_keeps_more_written_keys_for_the_end_of_its_scan(shard_keys, is_copied, monkeypatch):
+    for module in (copier, source):
+        monkeypatch.setattr(module, "DIRTY_KEYS_MAX", 2)
+    monkeypatch.setattr(copier, "SHARD_KEYS_UNIT", 4)
+    world = with_shards()
+    moves, client = world.primary(FIRST).node.moves, world.client(world.primary(FIRST))
+    set_keys(client, range(shard_keys))
+    export = moves.start({key_slot(b"b")}, SECOND_SHARD, bytes_per_s=1)
+    world.run(SECOND)
+    set_keys(client, range(100, 110))
+    world.run(SECOND)
+    assert export._target.written == shard_keys + 10 * is_copied
+    assert not moves.throttle.slots
+
+
+def test_only_effects_with_several_keys_or_a_followed_key_are_examined_one_by_one():
+    lines = b"MULTI,set {b}1 x,SET {c} x,SET {b}large x,DEL {c} {b}1,SPUBLISH {b} x,INCR {b}2,FLUSHALL,EXEC"
+    simple, others = effects.split_effects(
+        [line.split() for line in lines.split(b",")],
+        frozenset({key_slot(b"b")}),
+        lambda effect: effect[0].upper() in (b"SET", b"INCR", b"SPUBLISH"),
+        followed={b"{b}large"},
+    )
+    assert list(map(b" ".join, simple)) == [b"set {b}1 x", b"INCR {b}2"]
+    assert list(map(b" ".join, others)) == [b"SET {b}large x", b"DEL {c} {b}1", b"FLUSHALL"]
 
 
 def test_last_pause_handles_only_the_written_key_however_many_keys_move():

@@ -119,10 +119,10 @@ def _piece(piece: pb.MovePiece) -> MovePiece:
         raise ValueError("a piece of a slot move has the wrong checksum")
     writes, reads = _unpacked(packed, tuple)
     commands = writes + reads if type(writes) is type(reads) is tuple else [()]
-    are_tuples = all(type(command) is tuple and len(command) > 1 for command in commands)
+    are_tuples = set(map(type, commands)) <= {tuple} and min(map(len, commands), default=2) > 1
     if not are_tuples or set(map(type, chain.from_iterable(commands))) - {bytes}:
         raise ValueError("a piece of a slot move has something else than commands")
-    if any(write[0] == b"RESTORE" and not any(write[3:4]) for write in writes):
+    if [write for write in writes if write[0] == b"RESTORE" and not (len(write) > 3 and write[3])]:
         raise ValueError("a piece of a slot move has a RESTORE without a payload")
     if not all(map(is_allowed, reads)):
         raise ValueError("a piece of a slot move has an unknown read")
