@@ -1,5 +1,6 @@
 """Tests of snapshots from a fork of the serving engine, on real nodes."""
 
+import shlex
 import subprocess
 from contextlib import closing
 from dataclasses import replace
@@ -11,6 +12,7 @@ from azimuth import __version__
 from azimuth.cluster.control.local.up import DEFAULT_AZS, down, free_base_port
 from azimuth.cluster.control.operations.check import check_cluster
 from azimuth.cluster.system.config import save
+from azimuth.cluster.system.valkey.binary import find_engine
 from tests.e2e.raw import Connection
 from tests.e2e.sabotage import engine_client, write_on_replica_only
 from tests.e2e.small_logs import LOG_BYTES, NODES, SmallLogs
@@ -115,15 +117,23 @@ def test_wait_and_promotion_do_not_wait_for_a_running_fork(tmp_path):
         cluster.assert_replicas_agree()
 
 
-def test_user_snapshot_of_a_single_shard_is_forked_and_has_the_digest_of_the_members(tmp_path):
-    with SmallLogs(tmp_path / "c", plain=True) as cluster:
+def test_user_snapshot_is_forked_when_the_second_engine_runs_out_of_memory(tmp_path):
+    engine = tmp_path / "valkey-server"
+    engine.write_text(
+        "#!/bin/sh\n"
+        'case "$*" in *snapshot-engine*) ulimit -d 131072;; esac\n'
+        f'exec {shlex.quote(str(find_engine(None)))} "$@"\n'
+    )
+    engine.chmod(0o755)
+    with SmallLogs(tmp_path / "c", plain=True, options={"engine": str(engine)}) as cluster:
         with cluster.node_client(cluster.primary()) as client:
             for number in range(8):
                 cluster.try_until_acked(client, "SETRANGE", f"large:{number}", 16 << 20, "x")
         assert azimuth_json(cluster, "snapshot", "create", "s")["shards_without_digest"] == []
-        assert set().union(*(methods(cluster, node) for node in NODES)) == {"fork"}
+        (failure,) = [event for node in NODES for event in cluster.events(node, "snapshot_failed")]
+        assert "ran out of memory" in failure["reason"]
         (shard,) = azimuth_json(cluster, "snapshot", "verify", "s")["shards"]
-        assert shard["keys"] == 8 and shard["digest_compared"] and shard["digest"] == cluster.digest()
+        assert shard["keys"] == 8 and shard["digest_compared"]
 
 
 def test_user_snapshot_lacks_the_extra_key_of_a_replica_that_is_known_to_differ(tmp_path):

@@ -7,8 +7,8 @@ from contextlib import suppress
 import pytest
 import redis
 
-from azimuth.cluster.node.data_directory.files import SNAPSHOTS_NAME
 from azimuth.cluster.operations.admin import Unreachable
+from azimuth.cluster.runtime.storage.data_directory import SNAPSHOT_ENGINE_NAME
 from tests.e2e.sabotage import crash_engine
 from tests.support.waiting import wait_until
 
@@ -55,13 +55,13 @@ def test_a_failed_snapshot_is_named_until_the_retry_succeeds(make_cluster):
     with cluster.node_client(cluster.primary()) as client:
         client.set("key", "value")
     cluster.wait_caught_up()
-    directory = cluster.launcher.node_directory("0001-002") / SNAPSHOTS_NAME
-    moved = directory.rename(directory.with_name("moved"))
+    obstacle = cluster.launcher.node_directory("0001-002") / SNAPSHOT_ENGINE_NAME
+    obstacle.write_text("a file where the snapshot's engine needs a directory")
     with pytest.raises(Unreachable):
         cluster.admin.snapshot("0001-002", lambda reply: None)
     wait_for_status(cluster, "degraded", "0001-002: its last snapshot failed (")
-    assert "the engine could not write it" in cluster.overview()["reason"]
-    moved.rename(directory)
+    assert SNAPSHOT_ENGINE_NAME in cluster.overview()["reason"]
+    obstacle.unlink()
     wait_for_status(cluster, "ok")
 
 

@@ -9,7 +9,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from azimuth.cluster.engine.forks import CheckIncomplete, EngineForks
-from azimuth.cluster.engine.protocol import EngineEvents
+from azimuth.cluster.engine.protocol import REJECTED, EngineEvents
 from azimuth.cluster.errors import SnapshotInvalid
 from azimuth.cluster.node import Node
 from azimuth.cluster.node.data_directory.files import SNAPSHOTS_NAME
@@ -21,6 +21,7 @@ from azimuth.cluster.runtime.storage.snapshot_digest import ENGINE_NICE, compute
 from azimuth.cluster.runtime.storage.snapshot_files import SnapshotWorker
 from azimuth.cluster.runtime.storage.wal_thread import Wal
 from azimuth.cluster.runtime.valkey.engine import ValkeyEngine
+from azimuth.cluster.runtime.valkey.process import OUT_OF_MEMORY
 from azimuth.cluster.runtime.valkey.rdb_check import RdbCheck
 from azimuth.cluster.runtime.valkey.rdb_transfer import open_data_file
 from azimuth.cluster.shard.modules import describe_missing
@@ -164,12 +165,13 @@ class ProcessSnapshots:
         """Return the snapshot of the consistent `cut`, or else one that covers everything committed so far,
         and the path of its data file. The snapshot is not deleted until the caller passes it to `release`.
 
-        The file comes from a fork, and is loaded in small parts for its digest. It has none if memory is too
-        short even for that.
+        Without a cut, a second engine replays the log if it fits in memory, because that also compares the
+        digests before and after saving. Any other file comes from a fork, and is loaded in small parts for
+        its digest. It has none if memory is too short even for that.
 
         `progress(phase, done_bytes, total_bytes)` is called periodically. Raises SnapshotInvalid on failure.
         """
-        snapshot = await self._take(progress, cut)
+        snapshot = await self._take(progress, cut) if cut else await self._take_now(progress)
         path = self._data / SNAPSHOTS_NAME / (snapshot.name + DATA_SUFFIX)
         if snapshot.has_digest:
             return snapshot, path
@@ -187,7 +189,22 @@ class ProcessSnapshots:
             raise
         return replace(snapshot, digest=digest), path
 
-    async def _take(self, progress: Callable[[str, int, int], None], cut: int) -> Snapshot:
+    async def _take_now(self, progress: Callable[[str, int, int], None]) -> Snapshot:
+        """Return a snapshot of everything committed so far, from a replay if possible."""
+        newest, refused_before = self._present().newest, len(self.refused_writers)
+        if self.forks.has_memory_for_replay(0 if newest is None else newest.size):
+            try:
+                return await self._take(progress, prefers_replay=True)
+            except SnapshotInvalid as error:
+                # Its executable may have been replaced since the serving engine started.
+                is_refused = REJECTED in str(error) or len(self.refused_writers) > refused_before
+                if not is_refused and OUT_OF_MEMORY not in str(error):
+                    raise
+        return await self._take(progress)
+
+    async def _take(
+        self, progress: Callable[[str, int, int], None], cut: int = 0, *, prefers_replay: bool = False
+    ) -> Snapshot:
         snapshots = self._present()
         asked: asyncio.Future[Snapshot] = self._loop.create_future()
         self._asked.add(asked)
@@ -205,7 +222,7 @@ class ProcessSnapshots:
             if cut and self._node is not None:
                 self._node.cuts.take(cut, on_done)
             else:
-                snapshots.take(on_done, needs_digest=False, is_urgent=True)
+                snapshots.take(on_done, needs_digest=prefers_replay, is_urgent=True)
             while not asked.done():
                 if snapshots.job is not None:
                     progress(snapshots.job.phase.value, snapshots.job.done_bytes, snapshots.job.total_bytes)
