@@ -56,7 +56,8 @@ def test_reads_in_the_zone_are_linearizable_beside_the_writes_of_other_clients()
 def test_read_does_not_wait_for_a_slow_engine_to_apply_the_writes_of_other_keys() -> None:
     writers = (WorkloadConfig("counter", 2, 200, keys=1, direct_clients=2),)
     readers = {"users": True, "forwarder_checks": ("permission",) * 4}  # nobody writes their keys
-    marks = marks_of("zone", workloads=writers, engine_lag_us=100 * MS, limits=RETRIES_SOON, **readers)
+    slow = {"engine_lag_us": 100 * MS, "duration_us": 3 * SECOND}  # such an engine can start for a second
+    marks = marks_of("zone", workloads=writers, limits=RETRIES_SOON, **slow, **readers)
     assert marks["read_at_replica"] > marks["read_refused_by_replica"]
 
 
