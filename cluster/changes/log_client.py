@@ -51,7 +51,7 @@ class Transport(Protocol):
     def send(
         self, channel: Channel, node: NodeSpec, request: Request, on_answer: Callable[[Answer], None]
     ) -> None:
-        """Send a request after the channel's earlier ones, and close its connection to any other node.
+        """Send a request in place of the channel's earlier ones, and close its connection to any other node.
         `on_answer` is called later, once, with UNREACHABLE if the node is silent for some seconds."""
         ...
 

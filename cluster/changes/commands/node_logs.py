@@ -126,6 +126,7 @@ class NodeLogs:
         self._is_plain, self._directory = config.plain, launcher.directory
         self._next_layout_s = time.monotonic() + LAYOUT_INTERVAL_S
         self._jobs: dict[Channel, SimpleQueue[_Job | None]] = {}
+        self._busy: set[SimpleQueue[_Job | None]] = set()  # the queues with an unanswered request
         self._answers: SimpleQueue[Callable[[], None]] = SimpleQueue()
         self._has_news = False  # an answer was handled since the last wait, perhaps after its shard's turn
         self._client = LogClient(launcher.topology, self, lambda: time.monotonic_ns() // 1000)
@@ -210,10 +211,20 @@ class NodeLogs:
     def send(
         self, channel: Channel, node: NodeSpec, request: Request, on_answer: Callable[[Answer], None]
     ) -> None:
+        # The earlier request is obsolete, and a read at the end of a log would delay this one by a second.
+        if self._jobs.get(channel) in self._busy:
+            self._jobs.pop(channel).put(None)
         if channel not in self._jobs:
             jobs = self._jobs[channel] = SimpleQueue()
             threading.Thread(target=self._work, args=(jobs,), name="node-log", daemon=True).start()
-        self._jobs[channel].put((node, request, on_answer))
+        self._busy.add(jobs := self._jobs[channel])
+        jobs.put((node, request, partial(self._on_answer, jobs, on_answer)))
+
+    def _on_answer(
+        self, jobs: SimpleQueue[_Job | None], on_answer: Callable[[Answer], None], answer: Answer
+    ) -> None:
+        self._busy.remove(jobs)
+        on_answer(answer)
 
     def _work(self, jobs: SimpleQueue[_Job | None]) -> None:
         """Send one channel's requests until it is closed. A connection lasts until it fails, or until a
