@@ -65,7 +65,11 @@ STATEMENTS = [
             size(ledger.IDLE_WRITE_BYTES_MAX),
         ],
     ),
-    ("exactly-once", "- The log has grown", [size(record_search.SEARCH_BYTES_MAX)]),
+    (
+        "exactly-once",
+        "- The log has grown",
+        [size(record_search.SEARCH_BYTES_MAX), size(ledger.UNLOGGED_BYTES_MAX)],
+    ),
     ("messages", "Too much was missed", [size(output.PUSHED_BYTES_MAX), size(replay.EFFECT_BYTES_MAX)]),
     (
         "messages",

@@ -6,7 +6,7 @@ import pytest
 
 from azimuth.cluster.front.protocol.resp import ParserLimits
 from azimuth.cluster.front.session.outage_wait import REPLY_WAIT_US
-from azimuth.cluster.node.settlement import record_search
+from azimuth.cluster.node.settlement import record_search, retention
 from azimuth.cluster.raft.messages import EntryKind
 from azimuth.cluster.router import merged_replies
 from azimuth.cluster.shard import ledger
@@ -92,6 +92,26 @@ def test_pops_keep_their_elements_although_their_replies_fill_several_entries(ki
     for number, client in enumerate(clients):
         assert [reply == values[number] or reply[:40] for reply in outcomes(client, 1)] == [True]
         assert client.call("LRANGE", f"{setup.key}{number}", 0, -1) == [b"next"]
+
+
+@every_forwarder
+def test_large_replies_of_later_commits_do_not_hide_an_earlier_one(kind, monkeypatch):
+    setup, piece = Forwarding(kind, monkeypatch), b"x" * (9 << 19)
+    clients = {f"{setup.key}{number}": setup.client() for number in range(3)}
+    for key in [*clients, *clients]:
+        setup.client().call("APPEND", key, piece)
+    setup.world.run(SECOND)
+    for module in (record_search, retention):
+        monkeypatch.setattr(module, "SEARCH_BYTES_MAX", 16 << 20)
+    setup.delay_replies(100 * SECOND)
+    for key, client in clients.items():
+        client.send("GETDEL", key)
+        setup.world.run(SECOND // 2)
+    setup.world.run(5 * SECOND)  # large work delays the next election (node/grace.py)
+    assert [setup.client().call("EXISTS", key) for key in clients] == [0, 0, 0]
+    setup.crash_primary()
+    for client in clients.values():
+        assert [reply == piece * 2 or reply[:40] for reply in outcomes(client, 1)] == [True]
 
 
 @pytest.mark.parametrize("kind", ROUTERS[:-1])

@@ -2,7 +2,6 @@
 
 A RECORD entry precedes the entry with its commands' effects. So it counts unless the next entry is of a later
 term: the effects were then lost with the leader that wrote it. A continued entry counts if the next one does.
-It is exempt from the limit on the search, so that one large commit does not exceed that.
 """
 
 from collections.abc import Iterator
@@ -12,7 +11,14 @@ from azimuth.cluster.front.settlement.protocol import NoReply, Outcome, Query
 from azimuth.cluster.raft import RaftNode
 from azimuth.cluster.raft.messages import Entry, EntryKind
 from azimuth.cluster.shard.envelope import decode_envelope
-from azimuth.cluster.shard.ledger import CONTINUED, MAY_PUBLISH, TAG, Marker, decode_records
+from azimuth.cluster.shard.ledger import (
+    CONTINUED,
+    MAY_PUBLISH,
+    TAG,
+    UNLOGGED_BYTES_MAX,
+    Marker,
+    decode_records,
+)
 from azimuth.cluster.types import Index
 
 SEARCH_BYTES_MAX: Final = 128 << 20  # of entries; what is not found by then is in doubt
@@ -22,11 +28,18 @@ STEP_ENTRIES: Final = 1_000
 WINDOW_ENTRIES: Final = 16
 
 
+def is_exempt(body: bytes) -> bool:
+    """Return whether an entry with the records `body` is exempt from `SEARCH_BYTES_MAX`. Otherwise one large
+    commit, or a few pops of large elements, would exceed that. Replies to reads never fill such an entry."""
+    return len(body) > UNLOGGED_BYTES_MAX or body.startswith(CONTINUED)
+
+
 class Records:
     """A sequence of encoded completion records, which is decoded only if it has a wanted key."""
 
     def __init__(self, body: bytes = b"") -> None:
         self.is_continued = body.startswith(CONTINUED)
+        self.is_exempt = is_exempt(body)
         self._body = body
         self._by_key: dict[bytes, list[tuple[int, bytes | Marker]]] = {}
 
@@ -116,7 +129,7 @@ class RecordSearch:
                 if counts := counts or not records.is_continued:
                     self._take(records)
                 step_bytes += cache.read_bytes - before
-                read_bytes += 0 if records.is_continued else cache.sizes[index]
+                read_bytes += 0 if records.is_exempt else cache.sizes[index]
             if step_bytes >= STEP_BYTES or (last - index + 1) % STEP_ENTRIES == 0:
                 step_bytes = 0
                 yield

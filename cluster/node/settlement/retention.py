@@ -9,8 +9,7 @@ from typing import Final, NamedTuple
 
 from azimuth.cluster.node.context import NodeContext
 from azimuth.cluster.node.part import Part
-from azimuth.cluster.node.settlement.record_search import SEARCH_BYTES_MAX
-from azimuth.cluster.shard.ledger import CONTINUED
+from azimuth.cluster.node.settlement.record_search import SEARCH_BYTES_MAX, is_exempt
 from azimuth.cluster.shard.snapshot.manifest import StreamPoint
 from azimuth.cluster.types import Term
 
@@ -30,16 +29,16 @@ class RecordRetention(Part):
     def __init__(self, context: NodeContext) -> None:
         self._context = context
         self._samples: deque[_Sample] = deque()
-        self._record_count = self._continued_bytes = 0
+        self._record_count = self._exempt_bytes = 0
 
     def on_records(self, body: bytes) -> None:
         """Count a committed entry with completion records. A search reads its `body` from the log."""
         self._record_count += 1
-        self._continued_bytes += len(body) * body.startswith(CONTINUED)
+        self._exempt_bytes += len(body) * is_exempt(body)
 
     @property
     def _payload_bytes(self) -> int:
-        return self._context.replica.stream.payload_bytes - self._continued_bytes
+        return self._context.replica.stream.payload_bytes - self._exempt_bytes
 
     def on_start(self) -> None:
         self._samples.clear()
