@@ -181,6 +181,7 @@ class ShardReplica:
         self._is_drain_forced = False  # `_when_drained` is also called if the drain times out
         self._moved_offset = Offset(0)  # applied offset when progress was last observed
         self._moved_us = 0  # time of that observation
+        self._next_give_way_us = 0
         self.is_backing_off = False  # the engine has ended, and boots only after `REBOOT_BACKOFF_US`
         self._crash_loop_until_us = 0
         self._leader_term: Term | None = None  # the term in which this node leads, or None
@@ -420,8 +421,11 @@ class ShardReplica:
 
     def give_way(self, to: NodeId, reason: str) -> None:
         """Transfer leadership to `to`, because this leader may not serve. `reason` is logged for `azimuth
-        events`. Does nothing while an earlier transfer is under way."""
-        if self.raft.transferring_to is None and self._hand_over(to):
+        events`. Does nothing while an earlier transfer is under way, or has just come back because the
+        engine of its target cannot serve."""
+        now_us = self._clock.now_us()
+        if now_us >= self._next_give_way_us and self.raft.transferring_to is None and self._hand_over(to):
+            self._next_give_way_us = now_us + RETRY_US
             self._log.info("failover_started", to=to, reason=reason)
 
     def _on_cleanup_step(self, deletions: bytes) -> None:

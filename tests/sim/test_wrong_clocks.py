@@ -172,6 +172,22 @@ def test_replica_whose_clock_is_ahead_redirects_reads(is_native):
     play(script, native=is_native)
 
 
+def test_leadership_does_not_race_between_a_wrong_clock_and_an_engine_that_cannot_serve():
+    def script(stage, primary):
+        outdated, down = stage.others(primary)
+        stage.kill(down)
+        outdated.process.guarded(lambda: stage.replica(outdated).stop_engine("is too old"))
+        term = stage.raft(primary).term
+        repair = stage.sim.faults.jump_wall([primary], 2 * HOUR)
+        stage.go(3 * SECOND)
+        assert stage.raft(primary).term < term + 25
+        stage.start(down)
+        assert has_lock(stage, stage.primary(within_us=3 * SECOND))
+        repair()
+
+    play(script)
+
+
 def test_only_engine_waits_until_its_clock_is_right():
     def script(stage, primary):
         repair = stage.sim.faults.jump_wall([primary], 2 * HOUR)
