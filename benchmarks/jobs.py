@@ -39,7 +39,7 @@ from azimuth.cluster.operations.waiting import Waiter
 from azimuth.cluster.shard.routing.slot_ownership import decode_record
 from azimuth.cluster.system.valkey.binary import find_engine
 
-VALUE_BYTES, CLIENTS, PIPELINE, BASELINE_S, TIMEOUT_S = 16, 8, 8, 2.0, 900.0
+VALUE_BYTES, CLIENTS, PIPELINE, BASELINE_S, TIMEOUT_S = 16, 8, 8, 10.0, 900.0
 
 
 def seconds_of(work: Callable[[], object]) -> float:
@@ -163,6 +163,13 @@ class Bench:
             primaries = primaries_by_shard(admin.statuses(launcher.node_ids(), 10).values())
         return {shard: primary.term for shard, primary in primaries.items()}
 
+    def failovers_since(self, terms: dict[str, int]) -> str:
+        """Return "no failover", or the cluster's events if a primary's term has changed."""
+        if self.terms() == terms:
+            return "no failover"
+        argv = [*THIS_RELEASE, "events", "--dir", str(self.directory)]
+        return f"FAILOVER\n{subprocess.run(argv, capture_output=True, text=True, check=False).stdout}"
+
     def describe(self, name: str, seconds: float, stock: str) -> str:
         stock_s = self.stock_s[stock]
         return f"{name:24}{seconds:7.1f} s = {seconds / stock_s:4.1f} x {stock} ({stock_s:.2f} s)"
@@ -185,7 +192,7 @@ class Bench:
             f"{self.describe(name, seconds, stock)}, CPU {cpu_s:.1f} s, memory {memory[0] / 1e6:,.0f} to "
             f"{max(memory) / 1e6:,.0f} MB; with clients {loaded_s:.1f} s, at {rate / usual_rate:.0%} of "
             f"{usual_rate:,.0f} writes/s, longest wait {1000 * writers.longest_wait_s:.0f} ms, "
-            f"{writers.errors} errors; {'no failover' if self.terms() == terms else 'FAILOVER'}",
+            f"{writers.errors} errors; {self.failovers_since(terms)}",
             flush=True,
         )
 

@@ -1,7 +1,7 @@
-"""Lets a slot move rest between its steps while clients use the engine, so that they keep half of its time.
+"""Lets a slot move, or another job that reads all keys, rest between its steps while clients use the engine.
 
-A rest is as long as the work before it, but shorter if the clients have sent few commands. So an idle shard
-moves its keys at full speed.
+A rest is twice as long as the work before it, but shorter if the clients have sent few commands. So an idle
+shard works at full speed.
 """
 
 from typing import Final
@@ -10,8 +10,14 @@ from azimuth.cluster.engine.info import parse_info
 from azimuth.cluster.slot_moves.engine_link import EngineCall, EngineLink
 
 WORK_US_MIN: Final = 10_000  # shorter steps are added up
+REST_FACTOR: Final = 2  # replicas and reads that were sent ahead go on working during a rest
 REST_US_MAX: Final = 500_000
 CLIENT_COMMAND_US: Final = 300  # the rest that each command of a client earns
+
+
+def rest_after(work_us: int, client_commands: int) -> int:
+    """Return how long a job rests after `work_us`, if clients have sent so many commands meanwhile."""
+    return min(REST_FACTOR * work_us, client_commands * CLIENT_COMMAND_US, REST_US_MAX)
 
 
 class Pace:
@@ -32,5 +38,4 @@ class Pace:
             return 0
         others = int(parse_info(probe.replies[0]).get("total_commands_processed", 0)) - probe.sent_before
         before, self._other_commands = self._other_commands, others
-        commands = 0 if before is None else max(0, others - before)
-        return min(work_us, commands * CLIENT_COMMAND_US, REST_US_MAX)
+        return rest_after(work_us, 0 if before is None else max(0, others - before))

@@ -16,6 +16,7 @@ from azimuth.cluster.node.node import Node
 from azimuth.cluster.runtime.pb.admin_pb2 import SlotSizesReply, SlotSizesRequest
 from azimuth.cluster.shard.routing.slots import key_slots
 from azimuth.cluster.slot_moves.engine_link import EngineLink, errors_in
+from azimuth.cluster.slot_moves.pace import rest_after
 from azimuth.cluster.types import SLOT_COUNT
 
 SCAN_US: Final = 1_500_000  # no further batch of a request begins after this time
@@ -52,10 +53,14 @@ async def measure_sizes(node: Node, request: SlotSizesRequest, wait_until: WaitU
         return node.moves.host.served_term() != reply.term or next(running, _ENDED) is _ENDED
 
     link, running = EngineLink(node.moves.host, advance), steps()
+    began_us, commands = node.host.now_us(), node.clients.info.data_commands()
     try:
         await wait_until(advance, TIMEOUT_S)
     finally:
         link.close()
+    if request.cursor and has_answered:
+        commands = max(0, node.clients.info.data_commands() - commands)
+        await wait_until(lambda: False, rest_after(node.host.now_us() - began_us, commands) / 1e6)
     if node.moves.host.served_term() != reply.term:
         raise AzimuthError("it is not the shard's primary, or is handing over")
     if not has_answered:

@@ -265,8 +265,8 @@ def test_source_is_scanned_once_unless_the_names_need_too_much_memory(names_byte
     assert cursors.count((b"SCAN", b"0")) == scans
 
 
-@pytest.mark.parametrize(("client_commands", "rest_us"), [(0, 0), (10, 3_000), (10_000, 20_000)])
-def test_move_rests_for_its_clients_at_most_as_long_as_it_has_worked(client_commands, rest_us):
+@pytest.mark.parametrize(("client_commands", "rest_us"), [(0, 0), (10, 3_000), (10_000, 40_000)])
+def test_move_rests_for_its_clients_at_most_twice_as_long_as_it_has_worked(client_commands, rest_us):
     steps = count()
 
     def probe(commands):

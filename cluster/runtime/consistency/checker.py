@@ -24,6 +24,7 @@ from azimuth.cluster.runtime.consistency.members import CheckInterrupted, ShardM
 from azimuth.cluster.runtime.pb import admin_pb2
 from azimuth.cluster.runtime.valkey.engine import ValkeyEngine
 from azimuth.cluster.shard.replica_host import Serving
+from azimuth.cluster.slot_moves.pace import rest_after
 from azimuth.cluster.system.security.tls import Identity
 from azimuth.cluster.types import Log, NodeId
 
@@ -146,9 +147,16 @@ class ConsistencyChecker:
             raise CheckInterrupted("another pass has found a mismatch repaired")
 
     async def run_now(self, result: PassResult) -> None:
-        """Compare all keys with the replicas once, at full speed, and record progress and differences in
-        `result`. Raises CheckInterrupted."""
-        await self._run_pass(result, lambda read_s: asyncio.sleep(0), ON_DEMAND_RETRY_S, on_demand=True)
+        """Compare all keys with the replicas once, and record progress and differences in `result`. It
+        rests only while clients are busy. Raises CheckInterrupted."""
+        seen = self._node.clients.info.data_commands()
+
+        async def rest(read_s: float) -> None:
+            nonlocal seen
+            before, seen = seen, self._node.clients.info.data_commands()
+            await asyncio.sleep(rest_after(int(read_s * 1e6), max(0, seen - before)) / 1e6)
+
+        await self._run_pass(result, rest, ON_DEMAND_RETRY_S, on_demand=True)
 
     async def _run_pass(
         self,
