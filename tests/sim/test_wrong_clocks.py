@@ -181,6 +181,7 @@ def test_leadership_does_not_race_between_a_wrong_clock_and_an_engine_that_canno
         repair = stage.sim.faults.jump_wall([primary], 2 * HOUR)
         stage.go(3 * SECOND)
         assert stage.raft(primary).term < term + 25
+        outdated.process.guarded(stage.replica(outdated).resume_engine)
         stage.start(down)
         assert has_lock(stage, stage.primary(within_us=3 * SECOND))
         repair()
