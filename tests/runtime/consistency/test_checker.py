@@ -4,7 +4,7 @@ import asyncio
 from contextlib import nullcontext
 from itertools import count
 from types import SimpleNamespace
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -48,7 +48,9 @@ def members(monkeypatch):
 def node():
     return SimpleNamespace(
         shard=SimpleNamespace(nodes=()),
-        clients=SimpleNamespace(table=None, cluster_enabled=True, is_paused=False),
+        clients=SimpleNamespace(
+            table=None, cluster_enabled=True, is_paused=False, info=Mock(data_commands=lambda: 0)
+        ),
         repairs=Mock(),
         snapshot_copies=SimpleNamespace(diverged=frozenset()),
     )
@@ -57,6 +59,16 @@ def node():
 @pytest.fixture
 def checker(node):
     return ConsistencyChecker(node, None, None, NullLog(), logs_keys=True)
+
+
+@pytest.mark.parametrize(("commands", "rest_s"), [(0, 0), (10_000, 0.02)])
+def test_check_on_demand_rests_only_for_busy_clients(node, checker, monkeypatch, commands, rest_s):
+    counts, sleep = iter([0, commands]), AsyncMock()
+    node.clients.info.data_commands = lambda: next(counts)
+    monkeypatch.setattr(checker, "_run_pass", lambda result, rest, *_, **__: rest(0.01))
+    monkeypatch.setattr(asyncio, "sleep", sleep)
+    asyncio.run(checker.run_now(PassResult()))
+    sleep.assert_awaited_once_with(rest_s)
 
 
 @pytest.mark.process
