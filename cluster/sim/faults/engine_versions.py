@@ -3,7 +3,6 @@
 from collections.abc import Sequence
 
 from azimuth.cluster.az.replicas import Goal
-from azimuth.cluster.node.host import CLOCK_SKEW_MS_MAX
 from azimuth.cluster.sim.cluster import SimCluster
 from azimuth.cluster.sim.machine.process import Machine
 from azimuth.cluster.sim.model.engine import MODEL_VERSION
@@ -33,7 +32,7 @@ def finish_upgrades(sim: SimCluster, machines: Sequence[Machine]) -> None:
 
 def _do_clocks_disagree(sim: SimCluster, machines: Sequence[Machine]) -> bool:
     times_us = [machine.clock.wall_us() for machine in machines]
-    return max(times_us) - min(times_us) > 1000 * CLOCK_SKEW_MS_MAX + sim.config.wall_clocks_apart_us
+    return max(times_us) - min(times_us) > 1000 * sim.config.clock_skew_ms_max
 
 
 def _outdated(machines: Sequence[Machine]) -> list[Machine]:

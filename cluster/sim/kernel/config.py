@@ -10,6 +10,7 @@ from typing import Literal
 
 from azimuth.cluster import native
 from azimuth.cluster.az.regions import NO_REGIONS, Regions
+from azimuth.cluster.node.host import CLOCK_SKEW_MS_MAX
 from azimuth.cluster.raft import RaftConfig
 from azimuth.cluster.router.host import PRIMARY_WAIT_US
 from azimuth.cluster.scenario.workloads.values import ValueSizes
@@ -237,6 +238,11 @@ class SimConfig:
         has_sessions = any(work.kind == "session" for work in self.workloads)
         needs_tickets = any(fault.kind == "change_passwords" for fault in self.faults)
         return 0 if has_sessions or needs_tickets else BOOT_CLOCK_START_US_MAX
+
+    @property
+    def clock_skew_ms_max(self) -> int:
+        """The largest difference between two wall clocks that the nodes of this run accept."""
+        return CLOCK_SKEW_MS_MAX + self.wall_clocks_apart_us // 1000
 
     def summary(self) -> dict[str, object]:
         """Return the main parameters of the run, for display."""

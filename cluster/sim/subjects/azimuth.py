@@ -11,7 +11,6 @@ from azimuth.cluster.errors import NotLeader, ReplyError
 from azimuth.cluster.front.protocol.resp import COMMAND_BYTES_MAX
 from azimuth.cluster.front.session.native_client import Acceptor
 from azimuth.cluster.node import Node, NodeSettings
-from azimuth.cluster.node.host import CLOCK_SKEW_MS_MAX
 from azimuth.cluster.raft import RaftConfig
 from azimuth.cluster.shard.messages import PeerMessage
 from azimuth.cluster.shard.replica_host import Serving
@@ -109,7 +108,7 @@ class AzimuthNode:
                 stale_after_us=config.stale_after_us,
                 primaries_return_after_us=config.primaries_return_after_us,
                 auto_replace_after_us=config.auto_replace_after_us,
-                clock_skew_ms_max=CLOCK_SKEW_MS_MAX + config.wall_clocks_apart_us // 1000,
+                clock_skew_ms_max=config.clock_skew_ms_max,
                 command_bytes_max=command_bytes_max,
                 node_token=process.id.encode().hex().encode(),
                 incarnation=process.rng.getrandbits(52) + 1 if config.starts_empty else 0,
