@@ -421,8 +421,8 @@ class ShardReplica:
 
     def give_way(self, to: NodeId, reason: str) -> None:
         """Transfer leadership to `to`, because this leader may not serve. `reason` is logged for `azimuth
-        events`. Does nothing while an earlier transfer is under way, or has just come back because the
-        engine of its target cannot serve."""
+        events`. Does nothing while an earlier transfer is under way, or for `RETRY_US` after this method
+        has begun one: a target whose engine cannot serve passes leadership back at once."""
         now_us = self._clock.now_us()
         if now_us >= self._next_give_way_us and self.raft.transferring_to is None and self._hand_over(to):
             self._next_give_way_us = now_us + RETRY_US
@@ -845,8 +845,8 @@ class ShardReplica:
 
     @property
     def _allows_handoff(self) -> bool:
-        """Whether the C extension may have the effect stream. A change that ends this must reclaim the
-        log."""
+        """Whether the C extension may replicate the engine's effects. Code that makes this false must
+        first take the log back from C."""
         is_held = self.draining_to is not None or self._paused_boundaries is not None
         return self.serving is Serving.PRIMARY and not is_held
 

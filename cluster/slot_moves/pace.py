@@ -1,7 +1,7 @@
 """Lets a slot move, or another job that reads all keys, rest between its steps while clients use the engine.
 
-A rest is twice as long as the work before it, but shorter if the clients have sent few commands. So an idle
-shard works at full speed.
+A rest is twice as long as the work before it, up to half a second, and shorter if the clients have sent few
+commands. So an idle shard works at full speed.
 """
 
 from typing import Final
