@@ -7,6 +7,7 @@ Any other primary scans the shard for them.
 
 import zlib
 from collections.abc import Callable, Iterable, Iterator
+from itertools import chain
 from typing import Final, cast
 
 import msgpack
@@ -29,13 +30,17 @@ class Names:
         self._packed_bytes = 0
         self._newest: list[bytes] = []
 
+    @property
+    def are_complete(self) -> bool:
+        return self._packed_bytes <= NAMES_BYTES_MAX
+
     def covers(self, term: Term | None, slots: frozenset[Slot]) -> bool:
         """Return whether these are all keys of `slots` for the primary of `term`. Under another primary, the
         slots may have returned and received new keys."""
-        return (term, slots) == (self._term, self._slots) and self._packed_bytes <= NAMES_BYTES_MAX
+        return (term, slots) == (self._term, self._slots) and self.are_complete
 
     def add(self, keys: Iterable[bytes]) -> None:
-        if self._packed_bytes > NAMES_BYTES_MAX:
+        if not self.are_complete:
             self._packed.clear()
             return
         self._newest += keys
@@ -45,11 +50,9 @@ class Names:
             del self._newest[:SCAN_KEYS]
 
     def batches(self) -> Iterator[list[bytes]]:
-        """Yield all names, and free their memory."""
-        while self._packed:
-            yield msgpack.unpackb(zlib.decompress(self._packed.pop()))
-        if self._newest:
-            yield self._newest
+        """Return the names that have been added until now."""
+        unpacked = (msgpack.unpackb(zlib.decompress(packed)) for packed in self._packed.copy())
+        return chain(unpacked, filter(None, [self._newest.copy()]))
 
 
 class Cleanup:

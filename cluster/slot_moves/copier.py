@@ -97,6 +97,7 @@ class Copier:
         self.engine, self.target, self.slots = engine, target, slots
         self.writes = Writes(host, slots)
         self.shard_units = 1  # how many times the shard has `SHARD_KEYS_UNIT` keys, within limits
+        self.largest_bytes = 0  # of any key at any of its copies
         self.large: Sizes = {}  # to be read from the next snapshot
         self.rebuilt: dict[bytes, WindowLimit] = {}  # built by commands, and not compared since
         self.names = Names(host.served_term(), slots)  # of every key that the target has received
@@ -147,8 +148,8 @@ class Copier:
             sizes.update((key, size) for key, size in zip(again, replies, strict=True) if type(size) is int)
         return sizes
 
-    def copy_all(self, compare: Callable[[Sizes], Steps]) -> Steps:
-        """Copy every key of the slots once, and call `compare` with each batch that the scan has found."""
+    def copy_all(self) -> Steps:
+        """Copy every key of the slots once."""
         engine, progress = self.engine, self._progress
         call = yield from engine.read([(b"DBSIZE",), (b"CONFIG", b"GET", b"maxmemory-policy")])
         first_count, policy = call.replies
@@ -165,7 +166,7 @@ class Copier:
             keys += keys_in(self.slots, page)
             self._limited_share = min(1.0, (first_count + 1) / (count + 1))
             if not ahead or 2 * len(keys) >= requests.PIECE_COMMANDS:
-                yield from self._copy_scanned(keys, max(1.0, count / max(scanned, 1)), compare)
+                yield from self._copy_scanned(keys, max(1.0, count / max(scanned, 1)))
                 keys = []
             yield from self.end_step(copies_backlog=count <= first_count + scanned // 2 + DIRTY_KEYS_MAX)
         self._limited_share = 1.0
@@ -174,8 +175,8 @@ class Copier:
         self._is_first_copy = False
         progress.copied_bytes, self._bytes_per_s = progress.total_bytes, 0
 
-    def _copy_scanned(self, keys: list[bytes], factor: float, compare: Callable[[Sizes], Steps]) -> Steps:
-        """Copy and compare `keys`. The shard has `factor` times as many keys as have been scanned."""
+    def _copy_scanned(self, keys: list[bytes], factor: float) -> Steps:
+        """Copy `keys`. The shard has `factor` times as many keys as have been scanned."""
         progress, followed, large = self._progress, self.writes.followed, self.large
         sizes = yield from self.measure(keys)
         progress.keys += len(sizes)
@@ -187,7 +188,6 @@ class Copier:
                 {key: size for key, size in batch.items() if key not in followed} if followed else batch
             )
             yield from self._copy_batch(unfollowed, follows=False)
-            yield from compare(batch)
             yield from self._count(sum(batch.values()) - sum(map(batch.__getitem__, batch.keys() & large)))
 
     def end_step(self, *, copies_backlog: bool = True) -> Steps:
@@ -280,7 +280,8 @@ class Copier:
 
     def _copy_batch(self, sizes: Sizes, *, follows: bool) -> Steps:
         writes, standing = self.writes, self._standing
-        if max(sizes.values(), default=0) > SNAPSHOT_BYTES:
+        self.largest_bytes = max(self.largest_bytes, largest := max(sizes.values(), default=0))
+        if largest > SNAPSHOT_BYTES:
             self.large.update((key, size) for key, size in sizes.items() if self._needs_snapshot(key, size))
         if not (keys := [key for key in sizes if key not in self.large]):
             return
@@ -316,7 +317,8 @@ class Copier:
                 commands += [(b"PEXPIREAT", key, time)] if time != b"0" else []
                 continue
             commands.append((b"RESTORE", key, time, payload, b"REPLACE", b"ABSTTL", *options))
-        dumped_bytes = sum(map(len, filter(None, payloads)))
+        lengths = list(map(len, filter(None, payloads)))
+        dumped_bytes, self.largest_bytes = sum(lengths), max([self.largest_bytes, *lengths])
         if dumped_bytes > max(2 * memory_bytes, requests.PIECE_BYTES):  # the sizes come from samples
             yield from self._write(commands)
         else:

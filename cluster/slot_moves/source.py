@@ -247,9 +247,9 @@ class Export:
         self._enter(Phase.COPY)
         copy = self._copy = Copier(host, self._engine, target, self.slots, self.progress, self._bytes_per_s)
         verifier = Verifier(copy)
-        yield from copy.copy_all(verifier.compare_batch)
+        yield from copy.copy_all()
         self._enter(Phase.VERIFY)
-        yield from verifier.compare_rest()
+        yield from verifier.compare_all()
         self._enter(Phase.CATCH_UP)
         # The decision adds left-over keys. Two moves in opposite directions must not wait for each other.
         while host.has_postponed_searches() and not self._ledger.table.arriving:

@@ -1,9 +1,10 @@
 """Compares the target's copy with the source's keys before a slot move is decided.
 
-Each batch of the source's scan is read again in both shards after its copy, and must have the same digest for
-each name. The target is then scanned for names that the source lacks. A value whose digest would block the
-engine is compared by the checksums of its windows (value_types/comparison.py). Dirty keys are left out,
-because they are copied afterwards; RESTORE verifies their payloads' checksums.
+Once all keys are copied, the target is scanned for names that the source lacks. Then each copied key must
+have the same digest in both shards, which also shows a write that the move has overlooked since the copy.
+A value whose digest would block the engine is compared by the checksums of its windows
+(value_types/comparison.py). Dirty keys are left out, because they are copied afterwards; RESTORE verifies
+their payloads' checksums.
 
 A key from a snapshot is compared while it is followed: the target reads each window after exactly those
 effects that the source had executed. The lengths of all followed keys are compared in the last pause.
@@ -25,7 +26,6 @@ from azimuth.cluster.slot_moves.copier import (
     NO_EXPIRY,
     READ_FIELDS_MAX,
     Copier,
-    Sizes,
     batches_of,
     scan_command,
 )
@@ -35,6 +35,7 @@ from azimuth.cluster.value_types.comparison import Read, Scope, next_step
 from azimuth.cluster.value_types.table import compare_value, value_type
 
 DIGEST_BYTES_MAX: Final = 256 << 10
+UNMEASURED_KEYS: Final = 128  # if so many of the largest key fit into one digest, no key is measured again
 DIFFERENCES_MAX: Final = 1_000  # more are examined before the scan continues
 WINDOW_MEAN_BYTES: Final = 1 << 20
 WINDOW_ATTEMPTS: Final = 5
@@ -48,54 +49,73 @@ class Verifier:
         self._copy = copy
         self._engine, self._target, self._writes = copy.engine, copy.target, copy.writes
         self._differences: dict[bytes, Command] = {}  # each key with the read that has shown it
+        self._large: dict[bytes, None] = {}  # the keys that are too large for a digest
+        self._written_before = self._handled = 0  # the writes before the comparison, and its names so far
         self._expiring: list[bytes] = []  # the followed keys that `seal` has given their expiry times
 
-    def compare_batch(self, sizes: Sizes) -> Steps:
-        """Compare the values of keys that have been copied. Raises MoveFailed if a copy is wrong."""
-        keys, large = self._clean(sizes), []
-        if max(sizes.values()) > DIGEST_BYTES_MAX:
-            large = [key for key in keys if sizes[key] > DIGEST_BYTES_MAX]
-            keys = [key for key in keys if sizes[key] <= DIGEST_BYTES_MAX]
-        if keys:
-            yield from self._compare([(*DIGEST, *keys)])
-        if large:
-            yield from self._compare((yield from self._length_reads(large)))
-        for key in large:
-            yield from self._compare_windows(key, self._compare_clean_window, WINDOW_ELEMENTS_MAX)
-        yield from self._limit_differences()
+    def compare_all(self) -> Steps:
+        """Compare the keys of both shards. Raises MoveFailed if the copy is wrong."""
+        self._written_before = self._target.written
+        yield from self._scan_target()
+        if self._copy.names.are_complete:
+            for keys in self._copy.names.batches():
+                yield from self._compare_values(keys)
+                yield from self._end_step(len(keys))
+        else:
+            yield from self._scan_source()
+        for key in self._large:
+            if self._clean([key]):
+                yield from self._compare((yield from self._length_reads([key])))
+                yield from self._compare_windows(key, self._compare_clean_window, WINDOW_ELEMENTS_MAX)
+            yield from self._end_step(1)
+        yield from self._examine_differences()
+        yield from self.compare_rebuilt()
 
-    def compare_rest(self) -> Steps:
-        """Look for keys that only the target has, compare the large keys, and examine all differences. Raises
-        MoveFailed if the copy is wrong."""
+    def _scan_target(self) -> Steps:
         pages: list[Any] = []
         yield from self._target.send_piece([scan_command(b"0")], pages.extend)
-        cursor, scanned, written = b"", 0, self._target.written
-        while cursor != b"0":
+        while True:
             while not pages:
                 yield None
             cursor, keys = pages.pop()
             if cursor != b"0":
                 yield from self._target.send_piece([scan_command(cursor)], pages.extend)
             yield from self._find_extra_keys(keys_in(self._copy.slots, keys))
-            yield from self._limit_differences()
-            scanned += len(keys)
-            yield from self._copy.end_step(copies_backlog=self._target.written <= written + scanned // 2)
-        for batch in batches_of(
-            (yield from self._copy.measure(self._clean(sorted(self._writes.ever_large))))
-        ):
-            yield from self.compare_batch(batch)
-        yield from self._examine_differences()
-        yield from self.compare_rebuilt()
+            yield from self._end_step(len(keys))
+            if cursor == b"0":
+                return
+
+    def _scan_source(self) -> Steps:
+        cursor = None
+        while cursor != b"0":
+            ((cursor, keys),) = (yield from self._engine.read([scan_command(cursor or b"0")])).replies
+            yield from self._compare_values(keys_in(self._copy.slots, keys))
+            yield from self._end_step(len(keys))
+
+    def _compare_values(self, keys: Sequence[bytes]) -> Steps:
+        """Compare the digests of those `keys` that are clean and small, and note the large ones."""
+        sizes = dict.fromkeys(self._clean(keys), 0)
+        if self._copy.largest_bytes * UNMEASURED_KEYS > DIGEST_BYTES_MAX:
+            sizes.update((yield from self._copy.measure(list(sizes))))
+            self._large.update((key, None) for key, size in sizes.items() if size > DIGEST_BYTES_MAX)
+            sizes = {key: size for key, size in sizes.items() if size <= DIGEST_BYTES_MAX}
+        for batch in batches_of(sizes):
+            yield from self._compare([(*DIGEST, *batch)])
+
+    def _end_step(self, names: int) -> Steps:
+        """End a step that has handled so many `names`. The target gets at most one write for every two of
+        them, so that its scan ends however many keys clients add."""
+        if len(self._differences) > DIFFERENCES_MAX:
+            yield from self._examine_differences()
+        self._handled += names
+        has_room = self._target.written <= self._written_before + self._handled // 2
+        yield from self._copy.end_step(copies_backlog=has_room)
 
     def compare_rebuilt(self) -> Steps:
         """Compare the keys that have been copied from a snapshot since the last call."""
         while self._copy.rebuilt:
             key, limit = self._copy.rebuilt.popitem()
             yield from self._compare_windows(key, self._compare_followed_window, limit.elements_max)
-
-    def _limit_differences(self) -> Steps:
-        if len(self._differences) > DIFFERENCES_MAX:
-            yield from self._examine_differences()
 
     def _clean(self, keys: Iterable[bytes]) -> list[bytes]:
         """Return those of `keys` that have not been written since they were copied."""

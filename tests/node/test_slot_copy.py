@@ -3,7 +3,7 @@
 import pytest
 
 from azimuth.cluster.shard.routing.slots import key_slot
-from azimuth.cluster.slot_moves import copier, source, verifier
+from azimuth.cluster.slot_moves import cleanup, copier, source, verifier
 from azimuth.cluster.slot_moves.messages import MoveAnswer, MovePiece, MoveRequest
 from azimuth.cluster.slot_moves.source import Phase
 from tests.node.sharded_world import FIRST, SECOND, SECOND_SHARD, with_shards
@@ -107,6 +107,18 @@ def test_wrong_copy_is_reported_and_the_source_keeps_its_data(damage, expiry):
 
     move.target.engine.exec = execute_and_damage
     assert move.finish().call("GET", "{b}text") == b"x" * 100
+    assert move.export.left and "differs from the original" in move.export.trouble
+
+
+@pytest.mark.parametrize("names_bytes_max", [10_000, -1])
+@pytest.mark.parametrize("side", ["source", "target"])
+def test_value_that_changes_unnoticed_after_its_copy_is_reported(side, names_bytes_max, monkeypatch):
+    monkeypatch.setattr(cleanup, "NAMES_BYTES_MAX", names_bytes_max)
+    move = Move()
+    move.stall_at(lambda piece: any(read[0] == b"SCAN" for read in piece.reads))
+    assert b"{b}text" in move.target.engine._db.data
+    getattr(move, side).engine._db.data[b"{b}text"] = b"other"
+    move.finish()
     assert move.export.left and "differs from the original" in move.export.trouble
 
 

@@ -245,7 +245,7 @@ def test_keys_that_are_deleted_during_the_comparison_are_no_difference(monkeypat
     assert not export.trouble and world.client(world.primary(SECOND_SHARD)).call("DBSIZE") == 5
 
 
-@pytest.mark.parametrize(("names_bytes_max", "scans"), [(10_000, 1), (0, 2)])
+@pytest.mark.parametrize(("names_bytes_max", "scans"), [(10_000, 1), (0, 3)])
 def test_source_is_scanned_once_unless_the_names_need_too_much_memory(names_bytes_max, scans, monkeypatch):
     monkeypatch.setattr(cleanup, "NAMES_BYTES_MAX", names_bytes_max)
     monkeypatch.setattr(cleanup, "SCAN_KEYS", 4)
