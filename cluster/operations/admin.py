@@ -107,7 +107,7 @@ class Admin(ABC):
         steps = "".join(f"\n  {number}. {step}" for number, step in enumerate(self._upgrade_steps(), start=1))
         raise UnsupportedRelease(
             f"a release older than {OLDEST_RELEASE} runs on {', '.join(sorted(old))}, so this version can "
-            "neither manage the cluster nor upgrade it while it serves. Read docs/reference/upgrade.md, then "
+            "neither manage the cluster nor upgrade it while it serves. Read docs/operate/upgrade.md, then "
             f"stop the cluster, install the new version and start it{':' if steps else ''}{steps}"
         )
 

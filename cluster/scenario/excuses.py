@@ -60,7 +60,7 @@ class Excuse(Enum):
         "A silent engine gets ten seconds, so hung and slow engines are healed in all zones.",
     )
     UNHEALED_CLIENT_LINK = (
-        "reference/gray-failures.md#what-is-not-detected",
+        "operate/gray-failures.md#what-is-not-detected",
         "A fault between clients and nodes causes no failover, so these links are healed in all zones.",
     )
     WRONG_CLOCK_OF_ENGINE = (

@@ -30,7 +30,7 @@ import msgpack
 from azimuth.cluster.errors import NewerFormat
 
 FORMAT_VERSION: Final = 1
-STORAGE_FORMAT: Final = 6  # the newest that this release reads (docs/operate/upgrade.md)
+STORAGE_FORMAT: Final = 6  # the newest that this release reads (docs/reference/upgrade.md)
 NO_VERSION: Final = -1  # of a setting that was never changed
 HISTORY_MAX: Final = 32  # values that a node remembers for each setting in its files
 _CRC_BYTES: Final = 4

@@ -65,7 +65,7 @@ def read(connection, ways):
     return [connection.call(*each.replace("@", f"{{{way}}}").split()) for way in ways for each in commands]
 
 
-@pytest.mark.feature("use/determinism")
+@pytest.mark.feature("reference/rewritten-commands")
 @pytest.mark.parametrize("native", ["1", "0"])
 def test_results_are_the_same_after_a_failover(make_cluster, monkeypatch, native):
     monkeypatch.setenv("AZIMUTH_NATIVE", native)

@@ -102,7 +102,7 @@ def test_keys_that_are_evicted_together_may_write_any_amount(db: Connection) -> 
     assert db.call("CONFIG", "SET", "maxmemory", "1gb") == b"OK"
 
 
-@pytest.mark.feature("use/limits")
+@pytest.mark.feature("reference/limits")
 def test_a_script_that_writes_too_much_is_undone_with_a_definite_error(shard: RunningCluster) -> None:
     db = Connection(shard.address(shard.primary()))
     db.call("SET", "k", "old")

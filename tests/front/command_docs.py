@@ -83,7 +83,7 @@ SECTIONS = {
     Disposition.PLAIN: (
         "Executed by the engine",
         "Arguments and replies are the engine's. The keys determine the shard. A few forms are "
-        "[rewritten](../use/determinism.md).",
+        "[rewritten](rewritten-commands.md).",
     ),
     Disposition.BLOCKING: (
         "Executed by the engine, on a dedicated connection",

@@ -1,6 +1,6 @@
 """The commands that stop, upgrade and start a cluster that is too old for a rolling upgrade.
 
-`Admin.statuses` refuses such a cluster and prints these steps. docs/reference/upgrade.md explains them.
+`Admin.statuses` refuses such a cluster and prints these steps. docs/operate/upgrade.md explains them.
 """
 
 import re
