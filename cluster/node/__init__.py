@@ -8,7 +8,7 @@ hooks of `part` on its parts, which share the state in `context`. `host` is its 
 | the start | `data_directory`, `bootstrap`, `first_slots`, `layout_store`, `shard_version` |
 | the log | `records`, `stored_formats`, `history`, `contradictions`, `snapshot_copies`, `native_handoff` |
 | a replica with wrong data | `repairs` |
-| clients | `clients`, `command_table`, `messages`, `psync`, `applied_indexes`, `script_replication` |
+| clients | `clients`, `command_table`, `messages`, `psync`, `applied_indexes`, `script_replication`, `memory_exemption` |
 | routers and followers | `settlement`, `router_leases`, `key_uses` |
 | other shards | `gossip`, `cross_shard`, `publication_queue`, `shard_host` |
 | settings | `settings`, `setting_names`, `parameters`, `modules`, `shard_memory` |

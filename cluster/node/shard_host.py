@@ -9,6 +9,7 @@ from azimuth.cluster.front.protocol.lua import disabled_library
 from azimuth.cluster.node.clients.manager import Clients
 from azimuth.cluster.node.context import NodeContext
 from azimuth.cluster.node.grace import Grace
+from azimuth.cluster.node.memory_exemption import MemoryExemption
 from azimuth.cluster.node.part import Part
 from azimuth.cluster.node.router_leases import RouterLeases
 from azimuth.cluster.raft.messages import EntryKind
@@ -43,6 +44,8 @@ class ShardHost:
         self.has_first_key_only = clients.has_first_key_only
         self.library_editor = clients.server_state.scripts.library_editor
         self.disabled_library = disabled_library
+        self.memory_exemption = MemoryExemption(clients)
+        self.without_memory_limit = self.memory_exemption.run
         self.on_step_finished = search.run_held_queries
         self.has_postponed_searches = search.has_postponed_queries
         self.wall_ms, self.expect_work = context.wall_ms, grace.expect

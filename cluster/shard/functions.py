@@ -12,8 +12,7 @@ and it is applied on all shards before it is answered.
 3. A library gets its run-time checks (front/protocol/lua.py) before LOAD or RESTORE reaches an engine. Stored
    libraries may lack some, so each primary *reviews* its own when it starts to serve, and when the shards or
    the engine's commands change. It reloads those that lack an edit, and FCALL waits meanwhile. If the engine
-   rejects the edited code, the library is disabled. If it lacks memory, the library's functions that may
-   write get that error, and each tick tries again.
+   rejects the edited code, the library is disabled. A reload is exempt from `maxmemory`.
 4. In a cluster of one shard, a change inside MULTI is executed by the engine as part of the transaction,
    and a review follows. With several shards it is requested after the transaction has been executed.
 """
@@ -28,7 +27,7 @@ from typing import Any, Final, Protocol
 
 import hiredis
 
-from azimuth.cluster.errors import Err, OutOfMemory
+from azimuth.cluster.errors import Err
 from azimuth.cluster.rdb.payload import libraries_in, with_libraries
 from azimuth.cluster.shard.routing.gossip import FunctionsChange
 from azimuth.cluster.shard.sequencer import (
@@ -63,7 +62,11 @@ class FunctionsHost(SequencerHost, Protocol):
         ...
 
     def on_route_changed(self) -> None:
-        """Handle a change of `ClusterFunctions.awaits_review` or `ClusterFunctions.refusals`."""
+        """Handle a change of `ClusterFunctions.awaits_review`."""
+        ...
+
+    def without_memory_limit(self, send: Callable[[], None], on_error: OnReply) -> None:
+        """Call `send` later, and exempt the commands that it executes from `maxmemory`."""
         ...
 
 
@@ -97,19 +100,11 @@ class ClusterFunctions(Sequencer):
         self._reviewed = self._is_reviewing = False
         self._review_number = 0  # a review ends when this changes
         self._changes_sent = 0
-        self.refusals: dict[
-            bytes, str
-        ] = {}  # the text of the engine's OOM error, by lower-case function name
 
     @property
     def awaits_review(self) -> bool:
         """Whether a library in the engine may lack its checks, so that FCALL must wait."""
         return not self._reviewed and self._host.library_editor() is not None
-
-    def check_call(self, name: bytes) -> None:
-        """Raise OutOfMemory if the function `name` may write, and there is no memory to add its checks."""
-        if text := self.refusals.get(name.lower()):
-            raise OutOfMemory(text)
 
     def set_shards(self, shards: Sequence[ShardId]) -> None:
         before = self._shards
@@ -216,32 +211,35 @@ class ClusterFunctions(Sequencer):
 
     def _discard_review(self) -> None:
         self._review_number += 1
-        self._reviewed, self._is_reviewing, self.refusals = False, False, {}
+        self._reviewed = self._is_reviewing = False
         if self.awaits_review:
             self._host.on_route_changed()
 
     def _review_if_due(self) -> None:
         """Reload the libraries that the editor changes, one per turn of the event loop."""
         edit, number, changes_sent = self._host.library_editor(), self._review_number, self._changes_sent
-        is_due = not self._reviewed or self.refusals
-        if not is_due or self._is_reviewing or edit is None or self._host.served_term() is None:
+        if self._reviewed or self._is_reviewing or edit is None or self._host.served_term() is None:
             return
-        libraries, refusals = list[dict[bytes, Any]](), dict[bytes, str]()
+        libraries = list[dict[bytes, Any]]()
 
-        def load(code: bytes, on_reply: OnReply) -> None:
+        def load(code: bytes, on_reply: OnReply, *, is_exempt: bool = False) -> None:
+            def on_answered(reply: bytes) -> None:
+                if reply.startswith(b"-OOM ") and not is_exempt and number == self._review_number:
+                    self._host.without_memory_limit(partial(load, code, on_reply, is_exempt=True), on_reply)
+                else:
+                    on_reply(reply)
+
+            if number != self._review_number:
+                return
             if changes_sent != self._changes_sent or self._host.served_term() is None:
                 self.restart_review()  # the library may have been replaced or deleted
             else:
-                self._host.execute((b"FUNCTION", b"LOAD", b"REPLACE", code), on_reply)
+                self._host.execute((b"FUNCTION", b"LOAD", b"REPLACE", code), on_answered)
 
         def on_loaded(library: dict[bytes, Any], reply: bytes) -> None:
-            flags = {one[b"name"]: one[b"flags"] for one in map(_as_map, library[b"functions"])}
-            if number == self._review_number and _REJECTED.match(reply):
-                load(self._host.disabled_library(library[b"library_code"], list(flags)), step)
-            elif reply.startswith(b"-OOM "):  # the other functions are as safe as with FCALL_RO
-                writing = (name.lower() for name in flags if b"no-writes" not in flags[name])
-                refusals.update(dict.fromkeys(writing, reply[5:-2].decode()))
-                step()
+            if _REJECTED.match(reply):
+                names = [_as_map(function)[b"name"] for function in library[b"functions"]]
+                load(self._host.disabled_library(library[b"library_code"], names), step)
             else:
                 step(reply)
 
@@ -252,7 +250,7 @@ class ClusterFunctions(Sequencer):
             if reply[:1] == b"$":  # a library has been loaded
                 self._propagate_again()
             if reply[:1] == b"-" or not libraries:  # after an error such as BUSY, the next tick tries again
-                self._reviewed, self._is_reviewing, self.refusals = reply[:1] != b"-", False, refusals
+                self._reviewed, self._is_reviewing = reply[:1] != b"-", False
                 self._host.on_route_changed()
             elif (edited := edit((library := libraries.pop())[b"library_code"])) == library[b"library_code"]:
                 self._host.call_later(0, step)

@@ -1,6 +1,9 @@
 """Tests that FUNCTION LOAD reaches every node from any kind of client, also while a zone is down."""
 
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, suppress
+from threading import Event
 
 import pytest
 import redis
@@ -99,28 +102,38 @@ redis.register_function{function_name='Reads', callback=run, flags={'no-writes'}
 redis.register_function{function_name='Frees', callback=run, flags={'allow-oom'}}"""
 
 
-def test_function_runs_or_fails_at_once_if_its_library_cannot_be_reloaded_for_lack_of_memory(
-    make_cluster: MakeCluster,
-) -> None:
+def write_until(stop: Event, client: redis.Redis) -> None:
+    """Send pipelines of SET, and ignore their errors."""
+    with client:
+        while not stop.is_set():
+            pipeline = client.pipeline(transaction=False)
+            for _ in range(20):
+                pipeline.set("refused", 1)
+            with suppress(redis.RedisError):
+                pipeline.execute()
+
+
+def test_library_gets_its_checks_at_maxmemory_while_writes_stay_refused(make_cluster: MakeCluster) -> None:
     cluster = make_cluster(shards=1)
-    old = cluster.primary()
+    old, stop = cluster.primary(), Event()
     socket_path = cluster.launcher.node_directory(old) / "engine" / "engine.sock"
     with at(cluster, old) as client, redis.Redis(unix_socket_path=str(socket_path)) as engine:
-        client.function_load(UNCHECKED.replace("unchecked", "checked").replace("name='", "name='Checked"))
-        engine.function_load(UNCHECKED)  # without its checks, as an earlier release has stored it
+        for number in range(8):  # without their checks, as an earlier release has stored them
+            code = UNCHECKED.replace("unchecked", f"l{number}").replace("', callback", f"{number}', callback")
+            engine.function_load(code + " " * 200_000)  # the engine serves other clients between its parts
         client.rpush("list", "a", "b", "c")
     azimuth(cluster, "parameters", "set", "maxmemory", "1")
-    cluster.kill_az(cluster.az_of(old))
-    with at(cluster, cluster.primary(but=old)) as client:
-        assert client.fcall("reads", 1, "list", "LLEN") == 3
-        assert client.fcall("checkedfrees", 1, "list", "LPOP") == "a"
-        for _ in range(3):  # the native path learns a function from its first call
-            with pytest.raises(OutOfMemoryError, match="used memory > 'maxmemory'"):
-                client.fcall("fREES", 1, "list", "LPOP")
-        cluster.start_az(cluster.az_of(old))
-        azimuth(cluster, "parameters", "set", "maxmemory", "auto")
-        wait_until(
-            lambda: client.pipeline(False).fcall("frees", 1, "list", "LLEN").execute(False) == [2], "it runs"
-        )
+    others = [node for node in cluster.launcher.node_ids() if node != old]
+    with ThreadPoolExecutor(4) as pool, ExitStack() as stack:
+        stack.callback(stop.set)
+        for node in others * 2:
+            pool.submit(write_until, stop, at(cluster, node))
+        cluster.kill_az(cluster.az_of(old))
+        client = stack.enter_context(at(cluster, cluster.primary(but=old)))
+        assert client.fcall("frees0", 1, "list", "LPOP") == "a"
+        assert client.fcall("reads1", 1, "list", "LLEN") == 2
         with pytest.raises(ResponseError, match=r"(?i)refused|not allowed|not supported"):
-            client.fcall("frees", 1, "list", "SELECT")
+            client.fcall("frees2", 1, "list", "SELECT")
+        with pytest.raises(OutOfMemoryError):
+            client.set("refused", 1)
+        assert not client.exists("refused")

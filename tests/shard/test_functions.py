@@ -7,7 +7,6 @@ from functools import partial
 
 import pytest
 
-from azimuth.cluster.errors import OutOfMemory
 from azimuth.cluster.front.protocol.resp import encode_array, encode_bulk
 from azimuth.cluster.rdb.payload import libraries_in, with_libraries
 from azimuth.cluster.shard import functions, sequencer
@@ -63,6 +62,7 @@ class Place:
         self.term: Term | None = Term(1)
         self.stored: dict[str, tuple[int, int]] = {}
         self.error = b""
+        self.is_full = False
         self.executed = self.restored = 0
         self.editor: Callable[[bytes], bytes] | None = None
         self.drops_replies = False  # if set, the engine's replies are lost
@@ -98,6 +98,8 @@ class Place:
                 self.library = dump or None
                 return OK
             case b"LOAD", *replace, code:
+                if self.is_full:
+                    return b"-OOM full\r\n"
                 if self.library is not None and not replace:
                     return EXISTS
                 if code == b"TOO MANY UPVALUES":
@@ -126,6 +128,13 @@ class Place:
 
     def disabled_library(self, code: bytes, functions: Sequence[bytes]) -> bytes:
         return b"DISABLED " + b" ".join(functions).upper()
+
+    def without_memory_limit(self, send: Callable[[], None], on_error: Callable[[bytes], None]) -> None:
+        def run() -> None:
+            self.is_full = False
+            send()
+
+        self.call_later(100_000, run)
 
     def on_route_changed(self) -> None:
         pass
@@ -473,23 +482,18 @@ def test_new_primary_holds_functions_until_it_has_edited_its_libraries_without_o
     assert node.library == b"OLD"
 
 
-def test_function_is_refused_until_there_is_memory_to_reload_its_library(monkeypatch) -> None:
+@pytest.mark.parametrize("is_deleted", [False, True])
+def test_library_is_reloaded_at_maxmemory_unless_it_is_deleted_meanwhile(is_deleted) -> None:
     world = World()
     first = world.nodes[SHARDS[0]]
-    first.library, first.editor, engine = b"old", bytes.upper, first.engine
-    monkeypatch.setattr(
-        first, "engine", lambda words: b"-OOM full\r\n" if b"LOAD" in words else engine(words)
-    )
-    for _ in range(3):
-        world.run_idle(TICK_US)
-        assert not first.functions.awaits_review
-        first.functions.check_call(b"other")
-        with pytest.raises(OutOfMemory, match=r"^full$"):
-            first.functions.check_call(b"F")
-    monkeypatch.undo()
-    world.run_idle(TICK_US)
-    first.functions.check_call(b"f")
-    assert first.library == b"OLD"
+    first.library, first.editor, first.is_full = b"old", bytes.upper, True
+    first.functions.restart_review()
+    world.run(50_000)
+    assert first.functions.awaits_review
+    if is_deleted:
+        first.call(b"DELETE", b"l")
+    world.run()
+    assert (first.library, first.functions.awaits_review) == (None if is_deleted else b"OLD", False)
 
 
 def test_library_that_cannot_be_loaded_with_its_edits_is_disabled() -> None:

@@ -352,10 +352,6 @@ class EngineHost(SessionHost, Protocol):
         """Whether FCALL has to wait, because a library may lack its checks (shard/functions.py)."""
         ...
 
-    def check_function(self, name: bytes) -> None:
-        """Raise ReplyError if FCALL must fail, because the function cannot get its checks now."""
-        ...
-
     @property
     def blocks_writes_to_any_key(self) -> bool:
         """Whether commands that can change any key, such as FLUSHALL, have to wait because slots are being

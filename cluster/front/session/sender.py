@@ -115,8 +115,6 @@ class Sender:
             return False
         if route is Route.LEADER:
             return self._forward(command, spec)
-        if spec.name == "fcall" and node is not None:
-            node.check_function(command.args[1])
         check_disk_space(spec, host.server_state.disk_refusal(), may_write=write)
         return self._send_to_engine(command, spec, route, dedicated=dedicated)
 

@@ -311,9 +311,6 @@ class TransactionCommands:
             node = host.engine_host
             if node is not None and node.read_refusal and route in (Route.PRIMARY, Route.REPLICA):
                 raise Loading(node.read_refusal)
-            for queued, spec in transaction.queued:
-                if spec.name == "fcall" and node is not None:
-                    node.check_function(queued.args[1])
         except ReplyError:
             self.discard()
             raise

@@ -129,6 +129,7 @@ class Clients(Part):
     disk_refusal = Published(DiskRefusal())  # set while disks are full (node/disk_guard.py)
     write_refusal = Published("")  # set during a migration from another server (migration/manager.py)
     revocations = Published(0)  # that are still disconnecting clients without a session (access/user_log.py)
+    is_memory_unlimited = Published(False)  # for the node's own commands (node/memory_exemption.py)
     _dismisses = Published(False)
 
     def __init__(
@@ -557,9 +558,6 @@ class Clients(Part):
     def holds_functions(self) -> bool:
         return self.is_primary and self._context.functions.awaits_review
 
-    def check_function(self, name: bytes) -> None:
-        self._context.functions.check_call(name)
-
     def has_unfenced_commands(self) -> bool:
         """Return whether the engine may still run commands whose client or lane has gone."""
         return self._lane_loss is not None or self.lanes.has_abandoned
@@ -672,14 +670,14 @@ class Clients(Part):
         return self._context.replica.draining_to not in (None, self.node_id)
 
     def _holds_back(self, *, write: bool) -> bool:
-        """Return whether a client command must be delayed by CLIENT PAUSE, by commands in lost lanes, or by
-        backpressure from uncommitted data. `write` is whether the command is a write."""
+        """Return whether a client command must be delayed by CLIENT PAUSE, by commands in lost lanes, by the
+        absence of `maxmemory`, or by backpressure. `write` is whether the command is a write."""
         if self._pause.until_us:
             if self.now_us() >= self._pause.until_us:
                 self._end_pause()
             elif write or self._pause.holds_reads:
                 return True
-        return self._lane_loss is not None or self.waiting_bytes > PARKED_BYTES_MAX
+        return self._lane_loss is not None or self.is_memory_unlimited or self.waiting_bytes > PARKED_BYTES_MAX
 
     @property
     def waiting_bytes(self) -> int:
@@ -1028,7 +1026,6 @@ class Clients(Part):
     def native_policy(self) -> Policy:
         """Derive from the node's state which commands the native path may run."""
         context, replica = self._context, self._context.replica
-        checks_functions = self.holds_functions or bool(context.functions.refusals)
         return Policy(
             holds_commands=context.installing
             or not context.users.lanes_open
@@ -1044,7 +1041,7 @@ class Clients(Part):
             or bool(self.monitors)
             or self.logs_all,  # the native path can record only some commands for SLOWLOG
             holds_writes=bool(self.write_refusal or self.disk_refusal.reason) and self.is_primary,
-            holds_scripts=context.moves.busy or self.cross_shard.has_found_strays or checks_functions,
+            holds_scripts=context.moves.busy or self.cross_shard.has_found_strays or self.holds_functions,
             holds_listings=bool(self.foreign_slots.in_listings),
             holds_publishers=self.cross_shard.relay.is_full,
             may_be_busy=self.may_be_busy,

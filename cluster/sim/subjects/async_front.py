@@ -68,7 +68,7 @@ class AsyncFront:
         self.is_paused = self.holds_all = False  # there is no CLIENT PAUSE
         self.is_failing_over = False
         self.blocks_writes_to_any_key = self.holds_scripts = False  # slots never move
-        self.holds_functions, self.check_function = False, lambda name: None
+        self.holds_functions = False
         self.write_refusal = self.read_refusal = ""  # it never follows another server
         self.is_forwarding, self.cluster_enabled = False, True  # no plain cluster
         self.engine_mark = 0  # its clients get Valkey's own cursors
