@@ -83,7 +83,7 @@ class TableCalls(Guarded):
             "digests": {"engines": script.engine_digest, "clients": script.client_digest},
             "is_edited": script.engine_digest != script.client_digest,
             "writes": script.writes,
-            "mentions_publish": script.mentions_publish,
+            "mentions_publish": script.may_publish,
         }
         self._scripts.append(script)
         self._script_bytes += len(script.given) + len(script.replacement) + len(script.last_argument)

@@ -8,9 +8,9 @@ hooks of `part` on its parts, which share the state in `context`. `host` is its 
 | the start | `data_directory`, `bootstrap`, `first_slots`, `layout_store`, `shard_version` |
 | the log | `records`, `stored_formats`, `history`, `contradictions`, `snapshot_copies`, `native_handoff` |
 | a replica with wrong data | `repairs` |
-| clients | `clients`, `command_table`, `messages`, `psync`, `applied_indexes`, `script_replication`, `memory_exemption` |
+| clients | `clients`, `command_table`, `messages`, `psync`, `applied_indexes`, `script_replication` |
 | routers and followers | `settlement`, `router_leases`, `key_uses` |
-| other shards | `gossip`, `cross_shard`, `publication_queue`, `shard_host` |
+| other shards | `gossip`, `cross_shard`, `publication_queue`, `shard_host`, `memory_exemption` |
 | settings | `settings`, `setting_names`, `parameters`, `modules`, `shard_memory` |
 | the choice of a primary | `transfers`, `health`, `balancing`, `preferred_region`, `shutdown` |
 | protection | `disk_guard`, `grace`, `backoff`, `flush_log` |

@@ -246,7 +246,7 @@ class ClusterFunctions(Sequencer):
         def step(reply: bytes = b"") -> None:
             if number != self._review_number:
                 return
-            libraries.extend(_listed_libraries(reply))
+            libraries.extend(listed_libraries(reply))
             if reply[:1] == b"$":  # a library has been loaded
                 self._propagate_again()
             if reply[:1] == b"-" or not libraries:  # after an error such as BUSY, the next tick tries again
@@ -286,7 +286,7 @@ class ClusterFunctions(Sequencer):
         limit_size(self._done)
 
 
-def _listed_libraries(reply: bytes) -> list[dict[bytes, Any]]:
+def listed_libraries(reply: bytes) -> list[dict[bytes, Any]]:
     """Return the libraries in a FUNCTION LIST WITHCODE reply, or an empty list for any other reply."""
     if reply[:1] != b"*":
         return []

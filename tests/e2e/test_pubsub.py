@@ -175,3 +175,23 @@ def test_messages_of_different_shards_arrive_in_the_order_of_their_acknowledgeme
         ways[number % len(ways)](number)
         second.publish("news", number + 1)
     assert [int(next_message(subscriber)[1]) for _ in range(100)] == list(range(100))
+
+
+def test_message_with_a_computed_command_name_is_not_overtaken(make_cluster) -> None:
+    cluster = make_cluster(shards=3)
+    primaries = [cluster.primary(shard) for shard in ("0001", "0002", "0003")]
+    first, second, third = (client(cluster, node, 2) for node in primaries)
+    script = "return redis.call(('hsilbup'):reverse(), 'news', ARGV[1])"
+    first.function_load(
+        f"#!lua name=library\nredis.register_function('send', function(_, ARGV) {script} end)"
+    )
+    ways = [("EVAL", script), ("EVALSHA", first.script_load(script)), ("FCALL", "send")] * 20
+    subscriber = second.pubsub()
+    subscriber.subscribe("news")
+    wait_until(lambda: receives_probe(first, subscriber), "a message of the first shard")
+    wait_until(lambda: receives_probe(third, subscriber), "a message of the third shard")
+    for in_transaction in (False, True):
+        for way in ways:
+            first.pipeline(in_transaction).execute_command(*way, 0, "early").execute()
+            second.publish("news", "late")
+            assert [next_message(subscriber)[1] for _ in range(2)] == ["early", "late"], way

@@ -6,8 +6,9 @@ import pytest
 
 from azimuth.cluster.front.commands.script_cache import digest_of
 from azimuth.cluster.front.protocol import lua
+from azimuth.cluster.front.protocol.lua import TEXT_BYTES_MAX
 from azimuth.cluster.front.protocol.resp import Command, encode_command
-from azimuth.cluster.front.rules.key_guard import TEXT_BYTES_MAX, guarded
+from azimuth.cluster.front.rules.key_guard import computes_commands, guarded
 from azimuth.cluster.front.session.translation import translated
 from tests.engine.replica_pair import replica_pair
 from tests.engine.rewriting_front import Front, raw_reply
@@ -165,10 +166,106 @@ def test_code_with_200_local_variables_gets_the_checks(front, call):
     assert front.engine.call(b"FCALL", b"run", b"0", b"SET", b"k", b"1") == b"OK"
 
 
+NAMES = ", ".join(f"v{number}" for number in range(60))
+NUMBERS, SUM, TOTAL = NAMES.replace("v", ""), NAMES.replace(",", " +"), sum(range(60))
+# Each of these is at a limit of Lua and returns TOTAL. It makes a checked call at CALL.
+AT_A_LIMIT = [
+    f"{declared(60)} local function f() CALL return {SUM} end return f()",
+    f"local {NAMES} = {NUMBERS};return (function()CALL return (function() CALL return {SUM} end)() end)()",
+    f"local function f({NAMES})return function() CALL return {SUM} end end return f({NUMBERS})()",
+    f"{declared(60)} local function f() v0 = v0 + 1 do local v0 = 9 CALL end return {SUM} end "
+    "v0 = -2 f() return f() + ({v0 = v0, [v0] = 1}).v0",
+    f"{declared(60)} local t = {{}} for v0 = 0, 1 do t[v0] = function() CALL return {SUM} end end "
+    "return t[0]()",
+    f"{declared(60)} local function v0(n) CALL return n and v0() or {SUM[5:]} end return v0(1)",
+    f"{declared(60)} local v0 = {{}} function v0:f() CALL return #v0 + #self + {SUM[5:]} end return v0:f()",
+    f"{declared(60)} repeat local v0 = v0 until (function() CALL return {SUM} end)() == {TOTAL} return {SUM}",
+    f"{declared(60)} if not v0 then local v0 else return (function() CALL return {SUM} end)() end",
+    f"{declared(60)} return (function() CALL local w = {SUM} "
+    f"return (function() CALL return w + 0 * ({SUM[5:]}) end)() end)()",
+]
+
+
+@pytest.mark.parametrize("way", ["EVAL", "FCALL"])
+@pytest.mark.parametrize(
+    "call", ["redis.call(", "redis.call('INFO') redis.call(", "local _ = _G, load, redis['ca' .. 'll']("]
+)
+def test_function_with_60_upvalues_gets_the_checks(front, way, call):
+    for body in AT_A_LIMIT:
+        allowed, forbidden = (body.replace("CALL", f"{call}'SELECT', {number})") for number in (0, 1))
+        assert front.engine.call(b"EVAL", allowed.encode(), b"0") == TOTAL, body[-150:]
+        assert run(front, way, allowed) == TOTAL, body[-150:]
+        assert "only database 0" in str(run(front, way, forbidden)), body[-150:]
+
+
+@pytest.mark.parametrize(
+    "body",
+    [
+        lambda size: f"return {'(' * size}redis.call('SELECT', ARGV[1]){')' * size}",
+        lambda size: f"{'do ' * size}return redis.call('SELECT', ARGV[1]){' end' * size}",
+        lambda size: f"redis.call('SELECT', ARGV[1]) return redis.call('RPUSH', 'k'{', 1' * size})",
+    ],
+    ids=["parentheses", "blocks", "registers"],
+)
+def test_largest_script_that_the_engine_compiles_gets_the_checks(front, body):
+    def compiles(size):
+        return not isinstance(front.engine.call(b"EVAL", body(size).encode(), b"0", b"0"), Exception)
+
+    largest = body(next(filter(compiles, range(260, 0, -1))))
+    assert not isinstance(run(front, "EVAL", largest, "0"), Exception)
+    assert "only database 0" in str(run(front, "EVAL", largest, "1"))
+    edited = front.scripts.edit_for_engine(largest.encode(), is_loaded=False)[0]
+    assert lua.as_written(edited) == largest.encode()
+
+
+PUSH = "local function push(key, name) redis.call(name, 'c', 'm') end "
+PUBLISHERS = [
+    "redis.call('PUB' .. 'LISH', 'c', 'm')",
+    "redis.call('\\112ublish', 'c', 'm')",
+    "redis.call(cjson.decode(ARGV[2]), 'c', 'm')",
+    "redis.call(unpack{NAME, 'c', 'm'})",
+    "redis['call'](NAME, 'c', 'm')",
+    "pcall(redis.call, NAME, 'c', 'm')",
+    "ARGV[1] = NAME redis.call(ARGV[1], 'c', 'm')",
+    "local ARGV = {NAME} redis.call(ARGV[1], 'c', 'm')",
+    "local t = {NAME} redis.call(t[1], 'c', 'm')",
+    "local name = NAME or 1 and 'GET' or 'SET' redis.call(name, 'c', 'm')",
+    "local a, name = 1, 'GET' a, name = unpack{1, NAME} redis.call(name, 'c', 'm')",
+    "local name = 'GET' local function f() name = NAME end f() redis.call(name, 'c', 'm')",
+    "local name = NAME do local name = 'GET' end redis.call(name, 'c', 'm')",
+    "local name = 'GET' for _, name in ipairs{NAME} do redis.call(name, 'c', 'm') end",
+    PUSH + "if false then push(1, 'SET') end push(1, NAME)",
+    PUSH + "if false then push(1, 'SET') end pcall(push, 1, NAME)",
+    PUSH + "push(unpack{1, NAME})",
+]
+
+
+def test_every_script_that_publishes_is_known_to_compute_its_commands(front):
+    for body in (one.replace("NAME", "ARGV[1]:reverse()") for one in PUBLISHERS):
+        front.engine.call(b"CONFIG", b"RESETSTAT")
+        assert run(front, "EVAL", body, "hsilbup", '"\\u0070ublish"') is None, body
+        assert b"cmdstat_publish:" in front.engine.call(b"INFO", b"commandstats"), body
+        assert computes_commands(body.encode()), body
+
+
+@pytest.mark.parametrize(
+    "body",
+    [
+        "return redis.call('GET', KEYS[1] .. 'x')",
+        "local rcall = redis.call return rcall(ARGV[1], KEYS[1])",
+        "local name if #ARGV > 1 then name = 'LLEN' else name = 'SCARD' end redis.call(name, KEYS[1])",
+        "local function f() return function() end end " + PUSH + "push(f(), 'RPUSH') push(1, ARGV[2])",
+        PUSH + "local name = cjson.decode(ARGV[1])['lifo'] == 1 and 'RPUSH' or 'LPUSH' push(KEYS[1], name)",
+    ],
+)
+def test_names_that_come_from_literals_and_arguments_are_not_computed(body):
+    assert not computes_commands(body.encode())
+
+
 def test_disabled_library_keeps_its_code_and_runs_none_of_it(front):
-    used = " + ".join(f"v{number}" for number in range(60))
-    callback = f"function(_, args) return redis.call(unpack(args)), {used} end"
+    callback = f"function(_, args) return redis.call(unpack(args)), {SUM} end"
     library = f"#!lua name=calls\n{declared(200)}redis.register_function('run', {callback})".encode()
+    library += b" " * 2 * TEXT_BYTES_MAX  # too long to be rearranged
     load = b"FUNCTION", b"LOAD", b"REPLACE"
     assert front.engine.call(*load, library) == b"calls"
     refusal = front.engine.call(*load, front.scripts.library_for_engine(library))

@@ -23,6 +23,7 @@ pytestmark = pytest.mark.ci
 
 SCRIPT = "return redis.call('publish', 'news', ARGV[2])"
 BY_ARGUMENT = "return redis.call(ARGV[1], 'news', ARGV[2])"
+COMPUTED = "return redis.call('PUB' .. 'LISH', 'news', ARGV[2])"
 LIBRARY = "#!lua name=library\nredis.register_function('f', function() return redis.call('%s') end)"
 
 
@@ -50,7 +51,9 @@ def scripts_publish(monkeypatch):
     monkeypatch.setitem(connection_commands.HANDLERS, b"eval", run)
 
 
-@pytest.mark.parametrize("way", ["command", "replica", "transaction", "watch", "script", "argument"])
+@pytest.mark.parametrize(
+    "way", ["command", "replica", "transaction", "watch", "script", "argument", "computed"]
+)
 def test_message_does_not_overtake_an_acknowledged_one_of_another_shard(way, scripts_publish):
     world = with_shards(3)
     client, key = subscriber(world, world.primary("0003")), key_of(world, FIRST)
@@ -60,6 +63,7 @@ def test_message_does_not_overtake_an_acknowledged_one_of_another_shard(way, scr
         "transaction": transaction,
         "watch": [("WATCH", key), *transaction],
         "script": [("EVAL", SCRIPT, 1, key, "unused", "first")],
+        "computed": [("EVAL", COMPUTED, 1, key, "unused", "first")],
         "argument": [("EVAL", BY_ARGUMENT, 1, key, "PUBLISH", "first")],
     }.get(way, [("PUBLISH", "news", "first")])
     for _ in range(3):  # the native path learns a script from its first call
@@ -73,7 +77,8 @@ def test_message_does_not_overtake_an_acknowledged_one_of_another_shard(way, scr
     assert texts(client) == [b"first", b"second"] * 3
 
 
-def test_function_waits_only_while_a_library_mentions_publish(monkeypatch):
+@pytest.mark.parametrize("name", ["publish", "PUB' .. 'LISH"])
+def test_function_waits_only_while_a_library_may_publish(name, monkeypatch):
     boot = ModelEngine.boot
     monkeypatch.setattr(ModelEngine, "boot", lambda self: (setattr(self, "has_functions", True), boot(self)))
     world = with_shards(2)
@@ -81,8 +86,9 @@ def test_function_waits_only_while_a_library_mentions_publish(monkeypatch):
     client, publishers = world.client(primary), primary.node.clients.cross_shard.publishers
     assert client.call("FUNCTION", "LOAD", LIBRARY % "ping") == b"library"
     client.call("FCALL", "f", 1, key)
+    world.run(1_000)
     assert publishers.commands == {"publish"}
-    assert client.call("FUNCTION", "LOAD", "REPLACE", LIBRARY % "publish") == b"library"
+    assert client.call("FUNCTION", "LOAD", "REPLACE", LIBRARY % name) == b"library"
     monkeypatch.setitem(
         data.HANDLERS, b"fcall", lambda db, argv: primary.engine.call([b"PUBLISH", b"news", b"x"])
     )

@@ -17,8 +17,9 @@ from azimuth.cluster.front.lanes.reply_rewriting import Rewrite, change_elements
 from azimuth.cluster.front.native.core import NativeScript
 from azimuth.cluster.front.protocol import lua
 from azimuth.cluster.front.protocol.command_table import CommandSpec, CommandTable
+from azimuth.cluster.front.protocol.lua import TEXT_BYTES_MAX
 from azimuth.cluster.front.protocol.resp import Command, encode_bulk, encode_command, strict_integer
-from azimuth.cluster.front.rules.key_guard import TEXT_BYTES_MAX, guarded, slots_for_scripts
+from azimuth.cluster.front.rules.key_guard import computes_commands, guarded, slots_for_scripts
 
 KNOWN_MAX: Final = LOADED_MAX + EVALUATED_MAX  # so that one command can refer to the whole script cache
 _KEPT_MAX: Final = 256  # cached edited texts, for clients that send EVAL each time
@@ -42,7 +43,7 @@ class _Known(NamedTuple):
     digest: bytes  # of the text that the engine runs
     takes_slots: bool  # expects the slots and the cursor mark as a last argument
     lacks_guard: bool  # has no key guard, because it was loaded while there was one shard
-    mentions_publish: bool
+    may_publish: bool
 
 
 class Scripts:
@@ -97,11 +98,11 @@ class Scripts:
         return spec.is_write and b"no-writes" not in flags
 
     def may_publish(self, command: Command, spec: CommandSpec) -> bool:
-        """Return whether a command is EVAL or EVALSHA, and its script or an argument mentions PUBLISH."""
+        """Return whether a command is EVAL or EVALSHA, and may call PUBLISH. It must have been translated."""
         if spec.name not in ("eval", "evalsha"):
             return False
-        known = self._find(command.args[1].lower())
-        return bool(MENTIONS_PUBLISH.search(command.raw) or (known and known.mentions_publish))
+        known = self._find(digest_of(command.args[1]) if spec.name == "eval" else command.args[1].lower())
+        return bool(MENTIONS_PUBLISH.search(command.raw) or (known and known.may_publish))
 
     def for_engine(self, command: Command, spec: CommandSpec, mark: int) -> tuple[bytes, Rewrite | None]:
         """Translate a client's script command, such as EVAL or SCRIPT EXISTS, for the engine.
@@ -128,7 +129,8 @@ class Scripts:
         if self._on_translated is not None and spec.name != "script" and args[1] != _NO_SCRIPT:
             ours, writes = (known.digest, b"no-writes" not in known.flags) if known else (theirs, True)
             script = NativeScript(spec.name, command.args[1], args[1], last_argument, theirs, ours, writes)
-            self._on_translated(script._replace(mentions_publish=bool(known and known.mentions_publish)))
+            may_publish = bool(known and known.may_publish) and not spec.name.endswith("_ro")
+            self._on_translated(script._replace(may_publish=may_publish))
         if args == command.args:
             return command.raw, None
         if spec.full_name == "script|show":
@@ -155,7 +157,7 @@ class Scripts:
         new digest."""
         edit = self._edit_again if len(text) <= TEXT_BYTES_MAX else self._edit
         theirs, runs, known = edit(text, self._slots() is not None)
-        is_special = known.flags or known.lacks_guard or known.mentions_publish or known.digest != theirs
+        is_special = known.flags or known.lacks_guard or known.may_publish or known.digest != theirs
         if is_special or self._forgot_unguarded or self._find(theirs) is not None:
             self._remember(theirs, known, is_loaded=is_loaded)
         return theirs, runs, known
@@ -200,9 +202,9 @@ class Scripts:
             edited != text or self._guarded(text, keys=True) != text
         )
         runs = lua.script_for_engine(edited, self._place)
-        known = _Known(
-            _flags_of(text), digest_of(runs), edited != text, lacks_guard, bool(MENTIONS_PUBLISH.search(text))
-        )
+        flags = _flags_of(text)
+        may_publish = b"no-writes" not in flags and may_call_publish(text)
+        known = _Known(flags, digest_of(runs), edited != text, lacks_guard, may_publish)
         return digest_of(text), runs, known
 
     def _remember(self, digest: bytes, known: _Known, *, is_loaded: bool) -> None:
@@ -210,6 +212,11 @@ class Scripts:
         among[digest] = known
         if len(among) > KNOWN_MAX:
             self._forgot_unguarded |= among.pop(next(iter(among))).lacks_guard
+
+
+def may_call_publish(text: bytes) -> bool:
+    """Return whether a script or library may call PUBLISH, although no argument mentions that command."""
+    return MENTIONS_PUBLISH.search(text) is not None or computes_commands(text)
 
 
 def text_in(command: Command, spec: CommandSpec) -> bytes | None:

@@ -77,7 +77,7 @@ class NativeScript(NamedTuple):
     client_digest: bytes
     engine_digest: bytes
     writes: bool
-    mentions_publish: bool = False
+    may_publish: bool = False
 
 
 class CachedReply(NamedTuple):

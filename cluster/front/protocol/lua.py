@@ -1,8 +1,8 @@
 """Edits Lua source so that scripts and functions see the node's properties instead of the engine's.
 
 Calls of INFO are wrapped, and so is `register_function` in a library that has the flag `no-cluster`. The
-wrappers are defined at the start of the first line of code, so line numbers do not change. `as_written`
-undoes all edits.
+wrappers are defined at the start of the first line of code, so line numbers do not change. Code that is
+near a limit of Lua is rearranged to make room for them. `as_written` undoes all edits.
 
 A function library is data: it reaches other nodes through the log, and other servers through FUNCTION DUMP.
 So an edited library contains nothing specific to a node. It reads the node's properties from the engine that
@@ -14,8 +14,11 @@ from collections.abc import Callable, Mapping, Sequence
 from itertools import islice
 from typing import Final
 
+from azimuth.cluster.front.protocol.lua_scopes import Function, Scopes, Variable
 from azimuth.cluster.lua_files import LuaTemplate, load_lua
 
+TEXT_BYTES_MAX: Final = 256 << 10  # of analysed code; the node sends no heartbeat during the analysis
+PARSED_BYTES_MAX: Final = 64 << 10  # longer code is parsed only if it has enough variables to need that
 NO_CLUSTER: Final = "Can not run script on cluster, 'no-cluster' flag is set."
 PLACE_SETTING: Final = "availability-zone"  # the only free-text setting that an engine shows in INFO
 # Lua also ends a line at a carriage return, and a backslash in a string escapes both characters of CR LF.
@@ -23,6 +26,8 @@ COMMENT_OR_STRING: Final = (
     rb"--\[(=*)\[.*?\]\1\]|--[^\r\n]*|\[(=*)\[.*?\]\2\]"
     rb"|\"(?:\\\r\n|\\.|[^\"\\\n])*\"|'(?:\\\r\n|\\.|[^'\\\n])*'"
 )
+_TEXT: Final = re.compile(COMMENT_OR_STRING, re.DOTALL)
+_MODULE_COMMAND: Final = re.compile(rb"(?i:json|bf|cf|cms)\.\w+")
 # Matches a variable with its fields as `name`. The earlier alternatives skip text that only looks like a
 # name.
 _TOKEN: Final = re.compile(COMMENT_OR_STRING + rb"|\.\.+|[.:]\s*\w+|(?P<name>\w+(?:\s*\.\s*\w+)*)", re.DOTALL)
@@ -42,9 +47,17 @@ _GUARDED: Final = re.compile(
     rb"azimuth_calls\((.*?register_function)\)|azimuth_keys\((.*?)%b(?:, 1)?\)" % re.escape(HERE), re.DOTALL
 )
 
-# Lua allows 200 local variables in a function. Code that may be near this limit becomes a function of its
-# own, so that the wrappers do not count.
-_LOCALS_MAX: Final = 180
+# The wrappers must not count against Lua's limits for a function: 200 local variables, 250 registers, 60
+# upvalues and 200 levels of nesting. Code beyond these sizes is rearranged (`_within_limits`).
+_LOCALS_MAX, _REGISTERS_MAX, _UPVALUES_MAX, _DEPTH_MAX = 180, 230, 59, 190
+_WRAPPER_NAMES: Final = b"azimuth_keys azimuth_calls azimuth_info azimuth_register azimuth_here".split()
+_REPLACED_NAMES: Final = b"redis server _G getfenv load loadstring".split()  # by replace_api.lua
+_REARRANGED: Final = b"--[[azimuth rearranged]] "
+_SHARED_HERE: Final = b", azimuth_here"
+_BOXING: Final = re.compile(
+    rb" (\w+_box\d+_) = \{value = \1, [^}]*\}|\b\w+_box\d+_\.get\(\)\.|_box\d+_(?:\.value)?"
+)
+_HELPERS: Final = re.compile(rb"%blocal azimuth_here .*?%b" % (re.escape(_BEGIN), re.escape(_END)))
 _DECLARATION: Final = re.compile(rb"\b(?:local|(for))\s+\w+((?:\s*,\s*\w+)*)")
 _PRELUDES: Final = re.compile(rb"(?:%b.*?%b)+" % (re.escape(_BEGIN), re.escape(_END)))
 _NESTED_BEGIN: Final = _BEGIN + b"local function azimuth_main(%b)" + _END
@@ -75,8 +88,8 @@ def script_for_engine(text: bytes, place: Callable[[], Mapping[str, object]]) ->
     """Return the Lua script with its INFO calls wrapped, so that they report the node's values instead of the
     engine's. `place` returns those values by field name."""
     if not _CALLS_INFO.search(text):
-        return _nested(text)
-    return _nested(_wrapped(text, _INFO.fill(PLACE=f"[==[{place_text(place())}]==]"), registers=False))
+        return _within_limits(text)
+    return _within_limits(_wrapped(text, _INFO.fill(PLACE=f"[==[{place_text(place())}]==]"), registers=False))
 
 
 def library_for_engine(
@@ -92,9 +105,9 @@ def library_for_engine(
     text = guard(as_written(text))
     registers = cluster_enabled and b"no-cluster" in text
     if not (registers or _CALLS_INFO.search(text)):
-        return _nested(text)
+        return _within_limits(text)
     wrappers = _INFO.fill(PLACE="redis.pcall('info', 'server')") + (b" " + _REGISTERS if registers else b"")
-    return _nested(_wrapped(text, wrappers, registers=registers))
+    return _within_limits(_wrapped(text, wrappers, registers=registers))
 
 
 def disabled_library(text: bytes, functions: Sequence[bytes]) -> bytes:
@@ -103,24 +116,68 @@ def disabled_library(text: bytes, functions: Sequence[bytes]) -> bytes:
     return head + prelude(*(_DISABLING % name for name in functions), b"do return end") + code
 
 
-def _nested(text: bytes) -> bytes:
-    """Move the code of an edited script or library into a function, if it has many local variables."""
+def _within_limits(text: bytes) -> bytes:
+    """Rearrange an edited script or library, if its wrappers could make it exceed a limit of Lua."""
     head, code = split(text)
-    if (preludes := _PRELUDES.match(code)) is None:
+    if (found := _PRELUDES.match(code)) is None:
         return text
-    rest = code[preludes.end() :]
-    declarations = islice(_DECLARATION.finditer(rest), _LOCALS_MAX + 1)
+    preludes, rest = found[0], code[found.end() :]
+    declarations = islice(_DECLARATION.finditer(rest), _REGISTERS_MAX + 1)
     count = sum(1 + 3 * bool(found[1]) + found[2].count(b",") for found in declarations)  # `for` hides three
-    begin = _NESTED_BEGIN % (
-        b"..." if b"..." in rest.replace(HERE, b"") else b""
-    )  # it takes a local variable
-    return text if count <= _LOCALS_MAX else head + preludes[0] + begin + rest + _NESTED_END
+    begin = _NESTED_BEGIN % (b"..." if b"..." in rest.replace(HERE, b"") else b"")  # `...` takes a variable
+    names = _WRAPPER_NAMES + (_REPLACED_NAMES if b"azimuth_all" in preludes else [])
+    bytes_max = 2 * TEXT_BYTES_MAX if count + len(names) > _UPVALUES_MAX else PARSED_BYTES_MAX
+    is_parsed = len(rest) <= bytes_max and not (_BOXING.search(rest) or _SHARED_HERE in rest)
+    scopes, before = Scopes(blanked(rest) if is_parsed else b"", names), rest
+    if scopes.depth_max > _DEPTH_MAX:
+        rest = rest.replace(HERE, _SHARED_HERE)
+        scopes = Scopes(blanked(rest), names)
+    if (rest := _with_boxes(rest, scopes)) != before:
+        used = b", ".join(b"%b = %b" % (one.name, one.name) for one in scopes.predeclared if one.uses)
+        helpers = b"local azimuth_here =", HERE[1:], b"local function azimuth_get() return {%b} end" % used
+        preludes = _REARRANGED + preludes + prelude(*helpers)
+    if count > _LOCALS_MAX or count + scopes.items_max > _REGISTERS_MAX or not is_parsed:
+        rest = begin + rest + _NESTED_END
+    return head + preludes + rest
+
+
+def _with_boxes(code: bytes, scopes: Scopes) -> bytes:
+    """Let each function that has no upvalue to spare reach the wrappers through one of its own.
+
+    That variable becomes a *box*: a table with its `value`, and a function `get` that returns the wrappers.
+    """
+    getters: dict[Function | None, bytes] = {scopes.main: b"azimuth_get"}
+    boxes, insertions = set[Variable](), set[tuple[int, int, bytes]]()
+    for function in scopes.functions:
+        getters[function], own = (
+            getters[function.parent],
+            [one for one in function.upvalues if one.declared_at],
+        )
+        if own and len(function.upvalues) > _UPVALUES_MAX and function.upvalues.keys() & scopes.predeclared:
+            boxes.add(own[0])
+            getters[function] = b"%b_box%d_.get" % (own[0].name, own[0].declared_at)
+    for box in boxes:
+        name = box.name + (suffix := b"_box%d_" % box.declared_at)
+        insertions |= {(at + len(box.name), 0, suffix + b".value") for at, _ in box.uses}
+        insertions.add((box.declared_at, 0, suffix))
+        insertions.add((box.ready_at, 1, b" %b = {value = %b, get = %b}" % (name, name, getters[box.owner])))
+    for at, function in (use for wrapper in scopes.predeclared for use in wrapper.uses):
+        if getters[function] != b"azimuth_get":
+            insertions.add((at, 2, getters[function] + b"()."))
+    pieces, start = [], 0
+    for at, _, insertion in sorted(insertions):
+        pieces += [code[start:at], insertion]
+        start = at
+    return b"".join(pieces) + code[start:]
 
 
 def as_written(text: bytes) -> bytes:
     """Remove all wrappers that the node added to a Lua script or library, and return it as the client wrote
     it."""
     head, code = split(text)
+    if code.startswith(_REARRANGED):
+        code = _BOXING.sub(b"", code.removeprefix(_REARRANGED)).replace(_SHARED_HERE, HERE)
+        code = _HELPERS.sub(b"", code, count=1)
     if code.startswith(_BEGIN) and code.endswith(_NESTED_END):
         code = re.sub(re.escape(_NESTED_BEGIN) % rb"\.*", b"", code.removesuffix(_NESTED_END), count=1)
     while code.startswith(_BEGIN) and _END in code:
@@ -128,7 +185,21 @@ def as_written(text: bytes) -> bytes:
         if b"azimuth_all" in wrappers:
             break  # the code after this prelude is not edited
         code = _GUARDED.sub(rb"\1\2", code) if GUARD_NAMES.search(wrappers) else _WRAPPED.sub(rb"\1", code)
-    return head + code
+    return as_written(head + code) if code.startswith(_REARRANGED) else head + code
+
+
+def blanked(code: bytes) -> bytes:
+    """Replace the comments and strings in Lua code with as many spaces. A string keeps a pair of quotes. A
+    one-word string also keeps its contents, because it may be a command name."""
+
+    def blank(found: re.Match[bytes]) -> bytes:
+        text = found[0]
+        if text.startswith(b"--"):
+            return b" " * len(text)
+        is_name = text[1:-1].replace(b"_", b"").isalnum() or _MODULE_COMMAND.fullmatch(text[1:-1])
+        return b'"%b"' % (text[1:-1] if is_name else b" " * (len(text) - 2))
+
+    return _TEXT.sub(blank, code)
 
 
 def prelude(*wrappers: bytes) -> bytes:

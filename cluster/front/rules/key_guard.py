@@ -23,6 +23,8 @@ from azimuth.cluster.az.topology import SlotRange
 from azimuth.cluster.front.commands import cursors
 from azimuth.cluster.front.protocol import lua
 from azimuth.cluster.front.protocol.command_table import CommandSpec, CommandTable
+from azimuth.cluster.front.protocol.lua import TEXT_BYTES_MAX
+from azimuth.cluster.front.protocol.lua_scopes import COMPUTED, Scopes, origins
 from azimuth.cluster.front.rules import determinism, rule_table
 from azimuth.cluster.front.rules.rule import EntryPoint, Refusal
 from azimuth.cluster.lua_files import LuaTemplate, load_lua
@@ -31,14 +33,12 @@ from azimuth.cluster.shard.routing.slots import bitmap_of
 from azimuth.cluster.slot_moves.foreign_keys import LISTINGS
 from azimuth.cluster.types import SLOT_COUNT
 
-TEXT_BYTES_MAX: Final = 256 << 10  # analysis takes up to 0.1 s, in which the node sends no heartbeat
 RANGES_MAX: Final = 64  # a script searches them one by one
 _NAMES_MAX: Final = 8  # each costs a pass over the text; further ones are guarded the slower way
-_TEXT: Final = re.compile(lua.COMMENT_OR_STRING, re.DOTALL)
 _NO_FIELD: Final = rb"(?<![\w:])(?<![^.]\.)"
 _CALLED: Final = re.compile(rb"\s*[(\"]")
 _COMMAND: Final = re.compile(rb"\s*\(\s*\"([\w.]+)\"\s*(?=[,)])")
-_MODULE_COMMAND: Final = re.compile(rb"(?i:json|bf|cf|cms)\.\w+")
+_NAME: Final = re.compile(rb'"[\w.]+"')
 _ELEMENT: Final = re.compile(rb",\s*(\w+)\s*\[[^\[\]]*\]\s*(?=[,)])")
 _SINGLE_VALUES: Final = re.compile(rb"((?>,(?>[^(),{.]|\.(?!\.\.))*+)*+)\)")  # no call and no `...`
 _ASSIGNED: Final = re.compile(rb"(?:\s*,\s*[\w.\[\]]+){0,8}\s*=(?!=)")
@@ -83,10 +83,8 @@ def guarded(text: bytes, table: CommandTable, *, library: bool = False, keys: bo
     # If the script uses the guard's names, edits could not be undone
     if len(text) > TEXT_BYTES_MAX or lua.GUARD_NAMES.search(code):
         return head + _replacing(code, table, library=library, keys=keys)
-    bare = _TEXT.sub(_blank, code)
-    aliases = list(re.finditer(rb"\blocal\s+(\w+)\s*=\s*(redis|server)(?=\s*;|\s+\w)", bare))
-    api = b"|".join([b"redis|server", *(found[1] for found in aliases)])
-    if _hides_calls(bare, api, {found.start(2) for found in aliases}):
+    bare = lua.blanked(code)
+    if (api := _api_names(bare)) is None:
         return head + _replacing(code, table, library=library, keys=keys)
     declared = _key_parameters(bare) if library else {b"KEYS"} if _is_only_read(b"KEYS", bare) else set()
     edits: dict[tuple[int, int], bytes] = {}
@@ -126,6 +124,20 @@ def guarded(text: bytes, table: CommandTable, *, library: bool = False, keys: bo
         + b"".join(pieces)
         + code[at:]
     )
+
+
+def computes_commands(text: bytes) -> bool:
+    """Return whether a Lua script or library may call a command whose name is neither in its text nor, in
+    the case of a script, one of its arguments."""
+    if len(text) > TEXT_BYTES_MAX or (api := _api_names(bare := lua.blanked(lua.split(text)[1]))) is None:
+        return True
+    if not (ends := [end for _, end in _callers(bare, api) if not _COMMAND.match(bare, end)]):
+        return False
+    called = Scopes(bare).first_arguments if len(bare) <= lua.PARSED_BYTES_MAX else {}
+    names = origins(value for end in ends for value in called.get(end, [COMPUTED]))
+    if _is_only_read(b"ARGV", bare):
+        names.discard(b"ARGV[]")
+    return not all(map(_NAME.fullmatch, names))
 
 
 def _needs_check(spec: CommandSpec, table: CommandTable, bare: bytes, at: int) -> bool:
@@ -184,30 +196,25 @@ def _replacing(code: bytes, table: CommandTable, *, library: bool, keys: bool) -
     return lua.prelude(_wrappers(names, names, table, library=library, keys=keys), replace) + code
 
 
-def _hides_calls(bare: bytes, api: bytes, aliased: set[int]) -> bool:
-    """Return whether a Lua script may call `set_repl`, or Redis commands in ways that static analysis cannot
-    see.
+def _api_names(bare: bytes) -> bytes | None:
+    """Return a regular expression for the names of the `redis` table in the Lua source `bare`. Returns None
+    if the source may call `set_repl`, or Redis commands in ways that static analysis cannot see.
 
     Examples are passing the `redis` table around as a value, or reaching it through `_G`. Assignments to
     globals are ignored, because the engine rejects them.
     """
+    aliases = list(re.finditer(rb"\blocal\s+(\w+)\s*=\s*(redis|server)(?=\s*;|\s+\w)", bare))
+    api, aliased = (
+        b"|".join([b"redis|server", *(one[1] for one in aliases)]),
+        {one.start(2) for one in aliases},
+    )
     for use in _uses(api + b"|" + _API_GLOBALS, bare):
         before = bare[max(use.start() - 80, 0) : use.start()].rstrip()
         is_set = _SET.match(bare, use.end()) or (use[0] == b"_G" and before.endswith(b"metatable("))
         is_visible = use.start() in aliased or (use[0] != b"_G" and _FIELD.match(bare, use.end()))
         if not (is_set or is_visible):
-            return True
-    return False
-
-
-def _blank(found: re.Match[bytes]) -> bytes:
-    """Return spaces of the same length in place of a matched Lua comment or string. A string keeps its
-    quotes. A one-word string also keeps its contents, because it may be a command name."""
-    text = found[0]
-    if text.startswith(b"--"):
-        return b" " * len(text)
-    is_name = text[1:-1].replace(b"_", b"").isalnum() or _MODULE_COMMAND.fullmatch(text[1:-1])
-    return b'"%b"' % (text[1:-1] if is_name else b" " * (len(text) - 2))
+            return None
+    return api
 
 
 def _uses(name: bytes, bare: bytes) -> Iterator[re.Match[bytes]]:

@@ -677,7 +677,9 @@ class Clients(Part):
                 self._end_pause()
             elif write or self._pause.holds_reads:
                 return True
-        return self._lane_loss is not None or self.is_memory_unlimited or self.waiting_bytes > PARKED_BYTES_MAX
+        return (
+            self._lane_loss is not None or self.is_memory_unlimited or self.waiting_bytes > PARKED_BYTES_MAX
+        )
 
     @property
     def waiting_bytes(self) -> int:
@@ -953,7 +955,7 @@ class Clients(Part):
 
     def _learn_native_script(self, script: NativeScript) -> None:
         """Let the native path run a script from now on. Only a cached script survives a failover."""
-        if script.mentions_publish and self.cross_shard.publishers.commands:
+        if script.may_publish and self.cross_shard.publishers.commands:
             return
         if self.native_path is not None and self._context.script_cache.find(script.client_digest) is not None:
             self.native_path.core.learn_script(script)

@@ -4,7 +4,8 @@ A publisher gets its reply only when every shard has committed its messages (rel
 sent after that reply follows them in the log of every shard. The native path cannot hold a reply for that
 long, and leaves these commands to Python.
 
-A script counts if its text or an argument mentions PUBLISH. So does a function, if any library mentions it.
+A script counts if its text or an argument mentions PUBLISH, or if it computes the name of a command. So does
+a function, if that is true of any library.
 The libraries are read after the first FCALL, and every function counts until then.
 """
 
@@ -13,13 +14,15 @@ from collections.abc import Iterable, Sequence
 from functools import partial
 from typing import Final
 
-from azimuth.cluster.front.commands.scripts import MENTIONS_PUBLISH, Scripts
+from azimuth.cluster.front.commands.scripts import MENTIONS_PUBLISH, Scripts, may_call_publish
 from azimuth.cluster.front.protocol.command_table import CommandSpec
+from azimuth.cluster.front.protocol.lua import as_written
 from azimuth.cluster.front.protocol.resp import Command
 from azimuth.cluster.node.context import NodeContext
 from azimuth.cluster.node.messages.service import Execute
 from azimuth.cluster.node.part import Part
 from azimuth.cluster.raft.messages import Entry
+from azimuth.cluster.shard.functions import listed_libraries
 
 _FUNCTION: Final = re.compile(rb"\$8\r\n(?i:function)\r\n")
 
@@ -51,7 +54,7 @@ class Publishers(Part):
         )
 
     def read_libraries(self) -> None:
-        """Find out whether a library mentions PUBLISH, unless that is known or is not needed."""
+        """Find out whether a library may publish, unless that is known or is not needed."""
         if self._listing is None and self.commands:
             self._listing = object()
             self._execute([b"FUNCTION", b"LIST", b"WITHCODE"], partial(self._on_libraries, self._listing))
@@ -59,8 +62,15 @@ class Publishers(Part):
     def _on_libraries(self, listing: object, reply: bytes) -> None:
         if listing is self._listing and reply[:1] == b"-":
             self._listing = None
-        elif listing is self._listing:
-            self._may_functions_publish = MENTIONS_PUBLISH.search(reply) is not None
+        else:
+            self._analyse(listing, [library[b"library_code"] for library in listed_libraries(reply)])
+
+    def _analyse(self, listing: object, libraries: list[bytes]) -> None:
+        """Analyse one library per turn of the event loop, until one may publish."""
+        if listing is self._listing and not libraries:
+            self._may_functions_publish = False
+        elif listing is self._listing and not may_call_publish(as_written(libraries.pop())):
+            self._context.call_later(0, partial(self._analyse, listing, libraries))
 
     def on_committed(self, entries: Sequence[Entry]) -> None:
         """Forget the libraries if `entries` may have changed them."""

@@ -14,8 +14,9 @@ from azimuth.cluster.front.commands import cursors
 from azimuth.cluster.front.commands.scripts import Scripts
 from azimuth.cluster.front.protocol import lua
 from azimuth.cluster.front.protocol.command_table import CommandTable
+from azimuth.cluster.front.protocol.lua import TEXT_BYTES_MAX
 from azimuth.cluster.front.protocol.resp import CommandParser, encode_bulk, encode_command
-from azimuth.cluster.front.rules.key_guard import TEXT_BYTES_MAX, guarded, slots_for_scripts
+from azimuth.cluster.front.rules.key_guard import guarded, slots_for_scripts
 from azimuth.cluster.shard.routing.slots import SlotRange, key_slot, parse_slot_range
 from azimuth.cluster.slot_moves.foreign_keys import NO_FOREIGN_SLOTS, acl_rules_for
 from tests.support.stock_engine import StockEngine, redis_binary, stock_engine, valkey_binary
