@@ -21,6 +21,7 @@ from azimuth.cluster.errors import AzimuthError, ServiceError, WalCorrupt
 from azimuth.cluster.rdb import encoding
 from azimuth.cluster.runtime.admin import AdminService, register_admin
 from azimuth.cluster.runtime.logs.background_writer import flush_writers
+from azimuth.cluster.runtime.memory.clients import limit_automatic_collections
 from azimuth.cluster.runtime.net.listener import bind
 from azimuth.cluster.runtime.node_process import NodeProcess
 from azimuth.cluster.runtime.process_setup import Stderr, exit_code_of
@@ -52,10 +53,8 @@ async def serve(
             if ready_port is not None:
                 bound = bind(process.spec.peer_listener[0], ready_port)
                 probes = await ReadinessPort(AdminService(process).status).start(bound)
-        # The existing objects live as long as the process, so exclude them from later collections.
         gc.collect()
-        gc.freeze()
-        gc.set_threshold(50_000, 20, 50)
+        limit_automatic_collections()
         await process.stopped.wait()
     except Exception as error:
         was_stopped_while_waiting = isinstance(error, ServiceError) and process.stopped.is_set()

@@ -36,6 +36,7 @@ from collections.abc import Callable, Reversible
 from dataclasses import dataclass
 from itertools import islice
 from typing import Final, NamedTuple
+from weakref import WeakSet
 
 from azimuth.cluster.front.clients.client_errors import call_for
 from azimuth.cluster.front.clients.memory_meter import (
@@ -131,7 +132,7 @@ class MemoryBudget:
         self.held_bytes = 0  # the sum of the accounts
         self.peak_bytes = 0  # of `held_bytes`, since the runtime last reset it
         self.evicted = 0  # clients since the node started
-        self.closed_clients = 0  # since the runtime last reset it
+        self.closed_sessions = WeakSet[Session]()  # that are not freed yet; only the runtime may depend on it
         self._closing_surplus: set[Session] = set()  # evicted, but not reported as closed yet
         self._exhausted_s = self._growth_reports = 0
         self.on_surplus_closed = Subscribers[[]]()
@@ -241,7 +242,7 @@ class MemoryBudget:
 
     def on_closed(self, session: Session) -> None:
         session.memory.is_closed = True
-        self.closed_clients += 1
+        self.closed_sessions.add(session)
         self._waiting.pop(session, None)
         self.flow.paused_clients.pop(session, None)
         self._record(session, 0, reserved_bytes=0)

@@ -1,7 +1,6 @@
 """The process of `azimuth router`: the sockets, TLS, timers and signals around a `Router`."""
 
 import asyncio
-import gc
 import random
 import signal
 import socket
@@ -28,6 +27,7 @@ from azimuth.cluster.router.router import Router
 from azimuth.cluster.router.status import RouterStatus
 from azimuth.cluster.runtime.memory.clients import (
     largest_router_budget,
+    limit_automatic_collections,
     release_client_memory,
 )
 from azimuth.cluster.runtime.memory.connections import ROUTER, ConnectionMemory
@@ -306,8 +306,7 @@ async def _serve(
             listeners.append(Listener(bound, connect, check, context, log, adopt, other=acceptor))
         router.memory_budget.use_headroom(HeadroomMonitor().measure)
         release_client_memory(router.memory_budget, loop)
-        gc.freeze()
-        gc.set_threshold(50_000, 20, 50)
+        limit_automatic_collections()
         on_listening(Listening(address, monitoring))
         await stopped
         while listeners:

@@ -28,6 +28,10 @@ COLLECTION_SHARE: Final = 20  # garbage collections take at most 1/20 of a core
 SURPLUS_SHARE: Final = 8  # they may take more if 1/8 of the connections were closed while memory is short
 URGENT_FRACTION: Final = 3 / 2  # of the budget; after this much growth, a collection needs no closed client
 SESSION_WORK_BYTES: Final = 4096  # a busy node collects a session's garbage as fast as it copies this much
+# An automatic collection visits at most 30,000 new objects, which takes about 10 ms. None visits all objects.
+COLLECTION_THRESHOLDS: Final = (10_000, 1, 1 << 30)
+CLOSED_SESSIONS_MIN: Final = 1_000  # more are collected as soon as they outnumber the open connections
+YOUNG_COLLECTIONS_MAX: Final = 500  # between two full ones, which find the remaining garbage
 FIXED_SHARE: Final = 4  # 1/4 of a small budget is for the connections and the allocators' unused memory
 NODE_SHARE: Final = 8  # a node's clients get 1/8 of its memory
 ROUTER_SHARE: Final = 3  # those of a router get 1/3 of what its idle process leaves
@@ -92,6 +96,11 @@ class MemoryRelease:
         ):
             budget.peak_bytes, self._is_release_due = budget.held_bytes, True
             self._loop.call_later(DELAY_S, self._release_after_delay)
+        closed = len(budget.closed_sessions)
+        has_many_closed = closed > CLOSED_SESSIONS_MIN and closed > budget.measure_connections().number
+        if has_many_closed or gc.get_count()[2] > YOUNG_COLLECTIONS_MAX:
+            self._next_collection_s = 0.0  # a limit on the time would let the garbage grow without bound
+            self._collect_garbage(is_urgent=True)
         resident_bytes = _resident_bytes()
         uncounted_bytes = resident_bytes - budget.held_bytes  # grows when clients free memory
         self._resident_bytes_min = min(self._resident_bytes_min, resident_bytes)
@@ -109,25 +118,25 @@ class MemoryRelease:
         budget = self._budget
         self._loop.call_later(PERIOD_S, self.release_periodically)
         if budget.bytes_max < CLIENT_MEMORY_BYTES_MAX:
-            if budget.closed_clients > budget.measure_connections().number:  # it visits the open ones too
+            if len(budget.closed_sessions) > budget.measure_connections().number:  # it visits those too
                 self._collect_garbage(is_urgent=False)
             self._release()
 
     def release_surplus(self) -> None:
         """Free the connections that were closed for lack of memory without delay, unless they are few."""
-        if self._budget.closed_clients * SURPLUS_SHARE > self._budget.measure_connections().number:
+        if len(self._budget.closed_sessions) * SURPLUS_SHARE > self._budget.measure_connections().number:
             self._next_collection_s = 0.0
             self._collect_garbage(is_urgent=True)
             self._release()
 
     def _collect_garbage(self, *, is_urgent: bool) -> None:
-        """Free the sessions of closed clients. They are reference cycles, which the garbage collector would
-        find only after millions of allocations. So are the lost links of open clients, which are collected
+        """Free the sessions of closed clients. They are reference cycles, which automatic collections find
+        only while they are new. So are the lost links of open clients, which are collected
         only if that `is_urgent`."""
         began_s = time.monotonic()
-        if (self._budget.closed_clients or is_urgent) and began_s >= self._next_collection_s:
-            self._before_collection(self._budget.closed_clients)
-            self._budget.closed_clients = 0
+        if (self._budget.closed_sessions or is_urgent) and began_s >= self._next_collection_s:
+            self._before_collection(len(self._budget.closed_sessions))
+            self._budget.closed_sessions.clear()
             # Only CPU time counts, or a pause during one collection would delay the next for many seconds.
             used_s = time.thread_time()
             gc.collect()
@@ -141,6 +150,13 @@ class MemoryRelease:
         release_free_memory()
         self._resident_bytes_min = _resident_bytes()
         self._uncounted_bytes_min = self._resident_bytes_min - self._budget.held_bytes
+
+
+def limit_automatic_collections() -> None:
+    """Exclude the existing objects, which live as long as the process, from garbage collections. Also leave
+    full collections to `MemoryRelease`, because their time grows with the clients and must be announced."""
+    gc.freeze()
+    gc.set_threshold(*COLLECTION_THRESHOLDS)
 
 
 def _resident_bytes() -> int:
