@@ -11,6 +11,7 @@ import os
 import socket
 import ssl
 import sys
+import time
 from collections import Counter, OrderedDict, deque
 from collections.abc import Callable
 from contextlib import suppress
@@ -35,6 +36,7 @@ NO_DESCRIPTOR_PAUSE_S = 0.1
 ACCEPTED_A_ROUND = 16  # per turn of the event loop, so that a burst of clients does not delay heartbeats
 # The same for TLS. A handshake has two steps, and the first takes about a millisecond.
 HANDSHAKE_STEPS_A_ROUND = 4
+HANDSHAKES_A_ROUND_S = 0.004  # no further step begins after this time, which a process short of CPU needs
 
 
 def prepare(connection: socket.socket) -> None:
@@ -73,12 +75,14 @@ class OtherAcceptor(Protocol):
 class _HandshakeSteps:
     """The queue of the TLS handshakes whose next message has arrived.
 
-    Only a few continue in each turn of the event loop. Those that have begun come first, so that clients get
-    through one after another instead of all at the end.
+    Only a few continue in each turn of the event loop, and fewer if they are slow. Those that have begun
+    come first, so that clients get through one after another instead of all at the end.
     """
 
     def __init__(self) -> None:
         self.per_turn = HANDSHAKE_STEPS_A_ROUND
+        self.turn_s = HANDSHAKES_A_ROUND_S
+        self._first_step_s: float | None = None  # when the first step of this turn began
         self._loop = asyncio.get_running_loop()
         self._begun, self._new = deque[asyncio.Future[None]](), deque[asyncio.Future[None]]()
 
@@ -91,21 +95,36 @@ class _HandshakeSteps:
                 await turn
             finally:
                 self._loop.remove_reader(descriptor)
+            while self._is_turn_over():
+                self._queue_for(has_begun).appendleft(turn := self._loop.create_future())
+                await turn
+            self._first_step_s = self._first_step_s or time.monotonic()
             with suppress(BlockingIOError):
                 return connection.recv(READ_BYTES)
 
     def _on_readable(self, descriptor: int, turn: asyncio.Future[None], has_begun: bool) -> None:
         self._loop.remove_reader(descriptor)
+        self._queue_for(has_begun).append(turn)
+
+    def _queue_for(self, has_begun: bool) -> deque[asyncio.Future[None]]:
+        """Return the queue to which the caller must add a handshake, and schedule its processing."""
         if not (self._begun or self._new):
             self._loop.call_soon(self._continue_some)
-        (self._begun if has_begun else self._new).append(turn)
+        return self._begun if has_begun else self._new
+
+    def _is_turn_over(self) -> bool:
+        return self._first_step_s is not None and time.monotonic() - self._first_step_s > self.turn_s
 
     def _continue_some(self) -> None:
+        self._loop.call_soon(self._begin_turn)  # it runs right before the steps
         for _ in range(min(self.per_turn, len(self._begun) + len(self._new))):
             if not (turn := (self._begun or self._new).popleft()).cancelled():
                 turn.set_result(None)
         if self._begun or self._new:
             self._loop.call_soon(self._continue_some)
+
+    def _begin_turn(self) -> None:
+        self._first_step_s = None
 
 
 class Listener:
@@ -180,6 +199,7 @@ class Listener:
         for connection, address in waiting:
             self._take(connection, *address[:2])
         self._handshake_steps.per_turn += len(self._tasks)  # no handshake may wait for another now
+        self._handshake_steps.turn_s = LAST_HANDSHAKES_S
         if self._tasks:
             await asyncio.wait(list(self._tasks), timeout=LAST_HANDSHAKES_S)
         self.close()

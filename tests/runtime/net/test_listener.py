@@ -3,6 +3,7 @@
 import asyncio
 import socket
 import ssl
+import time
 from collections import Counter
 from contextlib import ExitStack, closing, suppress
 
@@ -51,11 +52,11 @@ def client_hello() -> bytes:
     return output.read()
 
 
-async def most_hellos_in_one_turn(*, is_closing: bool) -> int:
+async def most_hellos_in_one_turn(*, is_closing: bool, on_hello=lambda: None) -> int:
     """Let many accepted clients begin their TLS handshakes at once, and count the server's steps."""
     count, turn, hellos_by_turn = 3 * HANDSHAKE_STEPS_A_ROUND, 0, Counter()
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    context.sni_callback = lambda *_: hellos_by_turn.update([turn])
+    context.sni_callback = lambda *_: on_hello() or hellos_by_turn.update([turn])
     listening, hello = socket.create_server(("127.0.0.1", 0), backlog=count), client_hello()
     listener = Listener(listening, asyncio.Protocol, lambda *_: "", lambda: context, NullLog())
     with closing(listener), ExitStack() as stack:
@@ -79,6 +80,10 @@ async def most_hellos_in_one_turn(*, is_closing: bool) -> int:
 
 async def test_simultaneous_tls_handshakes_are_spread_over_turns_of_the_event_loop() -> None:
     assert await most_hellos_in_one_turn(is_closing=False) <= HANDSHAKE_STEPS_A_ROUND
+
+
+async def test_slow_tls_handshakes_continue_one_in_each_turn() -> None:
+    assert await most_hellos_in_one_turn(is_closing=False, on_hello=lambda: time.sleep(0.01)) == 1
 
 
 async def test_tls_handshakes_do_not_wait_for_each_other_when_the_listener_closes() -> None:
