@@ -6,6 +6,7 @@ from azimuth.cluster.access.acl import Access
 from azimuth.cluster.access.authority import ChangeAuthority
 from azimuth.cluster.access.tickets.service import Tickets
 from azimuth.cluster.front.clients.close_reasons import CloseReason
+from azimuth.cluster.front.session.session import give_up_all
 from azimuth.cluster.node.clients.manager import Clients
 from azimuth.cluster.node.context import NodeContext
 from azimuth.cluster.node.settings import ClusterSettings
@@ -142,11 +143,10 @@ class UserLog:
         `all_clients=True` disconnects every client. Use it when authentication is turned on or off, because
         existing connections would keep their old permissions.
         """
-        users = self._users
-        for session_id in sorted(self._clients.sessions):
-            session = self._clients.sessions[session_id]
-            if all_clients or not users.may_stay(session.user):
-                session.give_up(CloseReason.ACCESS_ENDED)
+        users, sessions = self._users, self._clients.sessions.values()
+        give_up_all(
+            (one for one in sessions if all_clients or not users.may_stay(one.user)), CloseReason.ACCESS_ENDED
+        )
         if (ended := {name for name in admitted if not users.may_stay(name)}) or all_clients:
             self._clients.revocations += 1  # C runs no command until all are disconnected
             self._clients.sessionless.disconnect_where(

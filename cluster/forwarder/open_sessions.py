@@ -17,7 +17,7 @@ from azimuth.cluster.front.clients.pending_logins import PendingLogins
 from azimuth.cluster.front.clients.timers import Scheduler
 from azimuth.cluster.front.clients.work_budget import COMMAND_WORK, RecurringPass, Turns
 from azimuth.cluster.front.session.host import ChangeSource
-from azimuth.cluster.front.session.session import Session
+from azimuth.cluster.front.session.session import Session, give_up_all
 from azimuth.cluster.types import Log
 
 HOLDS_SHARED_STATE = False
@@ -76,8 +76,7 @@ class OpenSessions:
         session.release_memory()
 
     def disconnect_all(self, reason: CloseReason = CloseReason.STOPPED) -> None:
-        for _, session in sorted(self._sessions.items()):
-            session.give_up(reason)
+        give_up_all(self._sessions.values(), reason)
 
     # -- timeouts ------------------------------------------------------------------------------------------
 
@@ -122,7 +121,7 @@ class OpenSessions:
         user name for a client's new connection. That must work while `is_serving()` is true."""
 
         def renew(number: int) -> None:
-            if not is_serving():
+            if not is_serving() or self._turns.holds_commands:  # the client may have lost its access
                 return
             session = self._unsubscribed.pop(number)
             if not session.closed and session.subscriptions is not None and session.subscriptions.lost:

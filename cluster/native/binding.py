@@ -650,10 +650,10 @@ class Front(HandoffLog, LaneCalls, TableCalls):
         lib.thread_finish(self._thread, self._clients[number], at_once)
 
     @locked
-    def take_events(self) -> list[ClientEvent]:
+    def take_events(self, count_max: int = EVENTS_MAX) -> list[ClientEvent]:
         events: list[ClientEvent] = []
         noted = ffi.addressof(self._thread.noted)
-        for client in islice(self._new_clients.take_noted(noted), EVENTS_MAX):
+        for client in islice(self._new_clients.take_noted(noted), min(count_max, EVENTS_MAX)):
             client.noted = False
             lib.admission_hand_over(self._front, client)
             has_input = _maybe_announce_input(self._front, client)

@@ -16,6 +16,8 @@ without a successor, as when the whole cluster stops, exits at once. So does any
 
 from typing import Final, Protocol
 
+from azimuth.cluster.front.clients.work_budget import RecurringPass
+from azimuth.cluster.front.session.session import Session
 from azimuth.cluster.node.clients.manager import Clients
 from azimuth.cluster.node.host import Sleep
 from azimuth.cluster.node.node import Node
@@ -49,13 +51,15 @@ async def leave(node: Node, sleep: Sleep, listener: Listener | None, *, has_acti
         await listener.close_gently()
     if has_active_clients or clients.info.connections_received() != opened:
         await _until_quiet(clients, sleep)
+    closing = RecurringPass(node.host)
     for _ in range(round(GOODBYE_S / POLL_S)):
-        for session in list(clients.sessions.values()):
-            session.disconnect_if_silent()
-        if not clients.sessions:
+        closing.maybe_start(lambda: list(clients.sessions.values()), Session.disconnect_if_silent)
+        if not clients.info.connections_open():
             break
         await sleep(POLL_S)
     clients.disconnect_all()
+    while clients.turns.holds_commands:
+        await sleep(POLL_S)
 
 
 async def _until_blocked_clients_moved(clients: Clients, sleep: Sleep) -> None:
@@ -69,7 +73,7 @@ async def _until_blocked_clients_moved(clients: Clients, sleep: Sleep) -> None:
 async def _until_quiet(clients: Clients, sleep: Sleep) -> None:
     for _ in range(round(FAREWELL_S / QUIET_S)):
         seen = clients.info.commands_seen()
-        if clients.sessions:
+        if clients.info.connections_open():
             await sleep(QUIET_S)
         if clients.info.commands_seen() == seen:
             return

@@ -102,6 +102,7 @@ class Router:
         self.native_path: NativePath | None = None
         self.sessions: dict[int, Session] = {}
         self.turns = Turns(host.call_soon, expect=lambda size: None)
+        self.turns.on_hold_changed.add(self._update_native_path)
         self.routes = routes = RoutingTable()
         self.logins = AcceptedLogins()
         self.users = ForwardedUsers(
@@ -528,7 +529,7 @@ class Router:
 
     def _update_native_path(self) -> None:
         """Copy the router's state to the native path, and open that path. The state changes only in a tick,
-        with a node's report, and when the router stops."""
+        with a node's report, while many clients are disconnected, and when the router stops."""
         if (native_path := self.native_path) is None or self.table is None:
             return
         self.forwarder.update_native_path()
@@ -542,7 +543,7 @@ class Router:
             )
         native_path.set_policy(
             Policy(
-                holds_commands=self._is_stopping,
+                holds_commands=self._is_stopping or self.turns.holds_commands,
                 holds_scripts=True,
                 is_unavailable=self._is_unavailable(),
                 checks_slots=not self._is_plain,

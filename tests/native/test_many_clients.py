@@ -1,9 +1,15 @@
 """Work for many clients takes several turns of the event loop, and other clients are served meanwhile."""
 
+from dataclasses import replace
+from itertools import pairwise
+
 import pytest
 
 from azimuth.cluster import native
 from azimuth.cluster.access.acl import Access
+from azimuth.cluster.front.clients.work_budget import TURN_WORK
+from azimuth.cluster.front.protocol.resp import encode_command
+from azimuth.cluster.front.session.output import Output
 from azimuth.cluster.scenario.workloads.users import ACCESS, PASSWORD, READER, WRITER
 from tests.native.native_world import NativePlainWorld, NativeWorld, pipeline
 
@@ -12,6 +18,8 @@ pytestmark = [pytest.mark.ci, pytest.mark.skipif(native.core is None, reason="th
 CLIENTS = 300
 CALL_US = 500
 SECOND = 1_000_000
+OTHER = "other"
+ALL_RIGHTS = Access(1, {name: replace(ACCESS.users[WRITER], name=name) for name in (WRITER, OTHER)})
 
 
 def slow_down(monkeypatch, world, owner, method: str) -> list[object]:
@@ -94,3 +102,85 @@ def test_client_overtakes_those_that_need_a_link_after_a_failover(monkeypatch):
     assert other.call("CLIENT", "ID") > 0 and len(links) < CLIENTS // 2
     world.run_until(lambda: all(one.replies for one in clients))
     assert all(one.replies == [1] for one in clients)
+
+
+def kill_or_delete(world, how: str) -> None:
+    if how == "kill":
+        killer = world.client(world.primary())
+        killer.call("AUTH", OTHER, PASSWORD)
+        killer.send("CLIENT", "KILL", "USER", WRITER)
+    else:
+        world.primary().node.user_log.propose(Access(2, {OTHER: ALL_RIGHTS.users[OTHER]}))
+
+
+@pytest.mark.parametrize("how", ["kill", "delete"])
+def test_sessions_that_wait_to_be_disconnected_run_no_command_and_get_no_data(monkeypatch, how):
+    world = NativeWorld()
+    node = world.primary().node
+    node.user_log.propose(ALL_RIGHTS)
+    world.run(SECOND)
+    clients = connect(world, "AUTH", WRITER, PASSWORD)
+    for client in clients:
+        client.call("CLIENT", "ID")
+    *_, writer, blocked, subscriber = clients
+    other = world.client(world.primary())
+    other.call("AUTH", OTHER, PASSWORD)
+    subscriber.call("SUBSCRIBE", "news")
+    blocked.send("BLPOP", "list", "0")
+    world.run(SECOND // 10)
+    subscriber.replies.clear()
+    session = subscriber.connection.session
+    closed = slow_down(monkeypatch, world, Output, "close")
+    kill_or_delete(world, how)
+    world.run_until(lambda: bool(closed))
+    assert len(closed) < CLIENTS // 4
+    pipeline(writer, "SET k v")
+    pipeline(other, "RPUSH list element")
+    session.subscriber.on_messages(encode_command([b"message", b"news", b"from another shard"]))
+    world.run_until(lambda: all(one.closed for one in clients) and bool(other.replies))
+    assert not (writer.replies or subscriber.replies) and [b"list", b"element"] not in blocked.replies
+    other.replies.clear()
+    assert other.call("GET", "k") is None and other.call("LLEN", "list") == 1
+    assert not node.clients.native_policy().holds_commands
+
+
+def test_former_primary_disconnects_clients_with_lost_replies_over_several_turns(monkeypatch):
+    world = NativePlainWorld()
+    (writer, *clients), node = connect(world, "GET", "k"), world.primary().node
+    opened = slow_down(monkeypatch, world, node.clients, "_add_session")
+    world.isolate(node.node_id)
+    pipeline(writer, "SET k v")  # the reads wait for its commit
+    for client in clients:
+        pipeline(client, "GET k")
+    world.run_until(lambda: not node.is_primary)
+    assert 0 < len(opened) < CLIENTS // 4
+    pipeline(clients[-1], "PING")
+    world.run_until(lambda: all(one.closed for one in clients))
+    assert not any(one.replies for one in clients)
+
+
+def test_slow_events_of_connected_clients_are_taken_in_smaller_batches(monkeypatch):
+    world = NativeWorld()
+    clients, node = connect(world, "GET", "k"), world.primary().node
+    slow_down(monkeypatch, world, node.clients, "_add_session")
+    batches = slow_down(monkeypatch, world, type(node.clients.native_path.core), "take_events")
+    for client in clients:
+        pipeline(client, "CLIENT ID")
+    world.run_until(lambda: all(one.replies for one in clients))
+    _first, *later = filter(None, map(len, batches))
+    assert 1 < max(later) <= TURN_WORK // CALL_US
+
+
+def test_confirmed_logins_get_their_tickets_over_several_turns(monkeypatch):
+    world = NativePlainWorld()
+    world.primary().node.user_log.propose(ACCESS)
+    world.run(SECOND)
+    follower = world.followers()[0]
+    granted = slow_down(monkeypatch, world, follower.node.tickets, "_grant_if_accepted")
+    clients = [world.client(follower) for _ in range(CLIENTS)]
+    for client in clients:
+        client.send("AUTH", WRITER, PASSWORD)
+    counts = [0]
+    world.run_until(lambda: counts.append(len(granted)) or len(granted) == CLIENTS)
+    assert max(after - before for before, after in pairwise(counts)) < CLIENTS // 4
+    assert not follower.node.tickets.are_pending

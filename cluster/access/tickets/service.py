@@ -10,8 +10,9 @@
 """
 
 import hmac
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from enum import Enum, auto
+from functools import partial
 from itertools import count, islice
 from typing import Final, NamedTuple
 
@@ -21,10 +22,11 @@ from azimuth.cluster.access.tickets.protocol import LIFETIME_MS, NO_PASSWORD, RE
 from azimuth.cluster.access.tickets.revocations import Revocations
 from azimuth.cluster.access.tickets.ticket import Ticket, verify
 from azimuth.cluster.front.clients.close_reasons import CloseReason
+from azimuth.cluster.front.clients.work_budget import run_gradually
 from azimuth.cluster.front.native.admission import SessionlessClient
 from azimuth.cluster.front.session.host import Authority
 from azimuth.cluster.front.session.local_commands import LOGIN_US
-from azimuth.cluster.front.session.session import Session
+from azimuth.cluster.front.session.session import Session, give_up_all
 from azimuth.cluster.node.context import NodeContext
 from azimuth.cluster.node.part import Part
 from azimuth.cluster.node.settings import ClusterSettings
@@ -292,15 +294,24 @@ class Tickets(Part):
             self._has_request = False
 
     def _on_answer(self, is_confirmed: bool) -> None:
-        logins, self._confirming, self._has_request = self._confirming, {}, False
-        for login in logins:
-            if isinstance(login, _RouterLogin):
-                if is_confirmed:  # otherwise the router's next request begins again
-                    self._confirmed[login] = None
-            elif is_confirmed:
-                self._grant_if_accepted(login)
-            else:
-                self._unconfirmed[login] = None
+        run_gradually(self._context.host, self._take_confirming(), partial(self._pass_answer, is_confirmed))
+
+    def _pass_answer(self, is_confirmed: bool, login: Session | _RouterLogin) -> None:
+        if isinstance(login, _RouterLogin):
+            if is_confirmed:  # otherwise the router's next request begins again
+                self._confirmed[login] = None
+        elif is_confirmed:
+            self._grant_if_accepted(login)
+        else:
+            self._unconfirmed[login] = None
+
+    def _take_confirming(self) -> Iterator[Session | _RouterLogin]:
+        """Remove and yield the logins of the answered request, and then allow the next request."""
+        for login in list(self._confirming):
+            if login in self._confirming:  # otherwise the client has left or logged in again
+                del self._confirming[login]
+                yield login
+        self._has_request = False
         for oldest in list(islice(self._confirmed, max(0, len(self._confirmed) - CONFIRMED_LOGINS_MAX))):
             del self._confirmed[oldest]
         self._schedule_request()
@@ -355,11 +366,13 @@ class Tickets(Part):
             own = self._own_kills.get(user, ())
             spared = {one for one in spared if one in ROUTER_CLIENT_IDS or one in own}
         self._open_sessions_where(lambda client: client.user == user)
-        for session in [one for one in self._sessions.values() if one.user == user]:
-            if not (
-                session in self._held or session.client_id in spared or self._has_valid_password(session)
-            ):
-                session.give_up(CloseReason.KILLED)
+        without_ticket = [
+            one for one in self._sessions.values() if one.user == user and one not in self._held
+        ]
+        give_up_all(
+            (one for one in without_ticket if not (one.client_id in spared or self._has_valid_password(one))),
+            CloseReason.KILLED,
+        )
 
     def _review_later(self) -> None:
         if self._review_us is None:
@@ -370,6 +383,7 @@ class Tickets(Part):
         the router's other clients need it."""
         users = self._context.users
         pollers = [one for one, ticket in self._pollers.items() if not users.may_stay(ticket.user)]
-        for session in [*pollers, *(one for one, ticket in self._held.items() if self._is_revoked(ticket))]:
+        revoked = [*pollers, *(one for one, ticket in self._held.items() if self._is_revoked(ticket))]
+        for session in revoked:
             self.forget(session)
-            session.give_up(CloseReason.KILLED)
+        give_up_all(revoked, CloseReason.KILLED)

@@ -11,7 +11,8 @@ command in a few hundred waits for an empty iteration, which costs nothing.
 Work that cannot be divided may exceed the remaining budget. If it is large, `expect` announces it first.
 
 Work for each of many clients has no predictable cost, so `run_gradually` limits it by the clock. That also
-keeps the turns short in a process that gets only a part of a core.
+keeps the turns short in a process that gets only a part of a core. If clients must not see such work half
+done, `Turns.run_exclusively` also holds their commands until its end.
 """
 
 from collections import deque
@@ -20,11 +21,13 @@ from functools import partial
 from typing import Final, Protocol
 
 from azimuth.cluster.front.clients.timers import Timers
+from azimuth.cluster.types import Subscribers
 
 HOLDS_SHARED_STATE = True
 
 TURN_WORK: Final = 5_000
 SLICE_US: Final = 2_000  # of one `run_gradually` in one iteration
+BATCH_ITEMS_MIN: Final = 4  # so that new clients, which come first in a batch, leave room for others
 LARGE_BYTES: Final = 2 << 20  # smaller work needs no `expect`
 BYTES_PER_WORK: Final = 128  # bytes that pass through a shard in one unit of work
 COMMAND_WORK: Final = 16  # the cost of the smallest command, including its reply
@@ -66,6 +69,18 @@ class RecurringPass:
         self._is_running = False
 
 
+class BatchSize:
+    """The limit on the items that are taken for one iteration of the event loop, if a taken item cannot wait
+    for the next. It follows the time that the last batch has needed."""
+
+    def __init__(self) -> None:
+        self.count_max = TURN_WORK
+
+    def record(self, count: int, elapsed_us: int) -> None:
+        if count:
+            self.count_max = max(BATCH_ITEMS_MIN, count * TURN_WORK // max(1, elapsed_us))
+
+
 class Waiting(Protocol):
     def take_turn(self) -> None:
         """Resume work that was deferred because the event loop iteration had used up its work budget. The
@@ -86,6 +101,40 @@ class Turns:
         self._waiting: deque[Waiting] = deque()
         self._waiting_last: deque[Waiting] = deque()
         self._called = self._serves_last = False
+        self._exclusive_passes = 0
+        self.on_hold_changed = Subscribers[[]]()
+
+    @property
+    def holds_commands(self) -> bool:
+        """Whether `run_exclusively` has work left. The native path must then run no command either."""
+        return self._exclusive_passes > 0
+
+    def run_exclusively(self, now_us: Callable[[], int], steps: Iterable[Callable[[], object]]) -> None:
+        """Call `steps` now for `SLICE_US`, and the rest in later iterations of the event loop. No client's
+        command starts in between, but peers, the disk and timers are served."""
+        rest = deque(steps)
+
+        def run_slice() -> None:
+            end_us = now_us() + SLICE_US
+            while rest:
+                rest.popleft()()
+                if now_us() >= end_us:
+                    return
+
+        def resume() -> None:
+            run_slice()
+            if rest:
+                self._call_soon(resume)
+            else:
+                self._exclusive_passes -= 1
+                self.on_hold_changed.notify()
+                self._call()
+
+        run_slice()
+        if rest:
+            self._exclusive_passes, self.left = self._exclusive_passes + 1, 0
+            self.on_hold_changed.notify()
+            self._call_soon(resume)
 
     def spend(self, work: int) -> None:
         self.left -= work
@@ -122,9 +171,11 @@ class Turns:
 
     def _next(self) -> None:
         self._called = False
+        if self.holds_commands:
+            return
         self.left = TURN_WORK
         self._serve(self._waiting)
-        if self._waiting_last:
+        if self._waiting_last and not self.holds_commands:
             self.left, self._serves_last = max(self.left, 1), True
             self._serve(self._waiting_last)
             self._serves_last = False

@@ -19,6 +19,7 @@ from azimuth.cluster.access.engine_users import DEFAULT
 from azimuth.cluster.az.topology import SlotRange
 from azimuth.cluster.engine.protocol import OpensLanes
 from azimuth.cluster.errors import ClientRefused, Err, InDoubt, NotLeader, TryAgain
+from azimuth.cluster.front.clients.work_budget import BatchSize
 from azimuth.cluster.front.forwarding.multiplexing import MultiplexedUpstreams
 from azimuth.cluster.front.lanes.lane import SILENT_US
 from azimuth.cluster.front.native.commands import native_commands
@@ -144,7 +145,7 @@ class Sessionless(Protocol):
     def maybe_admit(self, owner: Any, address: str, socket: int, tls: object, first: bytes) -> int: ...
     def open_session(self, number: int) -> None: ...
     def open_those_with_state(self) -> None: ...
-    def open_bound(self, with_lost_replies: list[int]) -> None: ...
+    def on_lanes_lost(self, with_lost_replies: list[int]) -> None: ...
     def end_streams_without_lanes(self) -> None: ...
     def open_with_key(self, key: bytes) -> None: ...
     def open_all(self) -> None: ...
@@ -202,6 +203,7 @@ class NativePath:
         self._host = host
         self._engine: OpensLanes | None = None
         self._scheduled = False
+        self._event_batch = BatchSize()
         self._boundary = 0
         self.policy = Policy()
         self._may_publish: list[NativeCommand] = []  # PUBLISH and the scripts, as a single shard runs them
@@ -294,9 +296,10 @@ class NativePath:
         if undone is not None:
             lost = lost._replace(undone_from=undone[0], undone=undone[1])
         must_close = self.core.lose(lost)
+        with_session = [client for client in must_close if client in self.clients]
         if self.sessionless is not None:
-            self.sessionless.open_bound(must_close)
-        self._on_replies_lost(must_close)
+            self.sessionless.on_lanes_lost([client for client in must_close if client not in self.clients])
+        self._on_replies_lost(with_session)
 
     def _lost_replies(self, why: str = "") -> LostReplies:
         is_cluster = self._host.cluster_enabled
@@ -514,7 +517,8 @@ class NativePath:
 
     def _handle_client_events(self) -> None:
         self.upstreams.handle_events()  # so that a session does not send commands on a lost upstream
-        events = self.core.take_events()  # take the events first, so that later ones wake the loop again
+        began_us = self.now_us()
+        events = self.core.take_events(self._event_batch.count_max)  # first, so that later ones wake the loop
         for event in events:  # before any other work, because C no longer lists these clients as sessionless
             self._ensure_session(event.client)
         self._expect(self.core.held_bytes())
@@ -524,6 +528,7 @@ class NativePath:
             if client is not None:  # an earlier event may have closed this client
                 client.on_event(has_input=has_input, backpressured=backpressured, ended=ended, lost=lost)
                 self._host.memory_budget.evict_if_overrun()
+        self._event_batch.record(len(events), self.now_us() - began_us)
         self.upstreams.handle_events()  # again, because `take_events` has reset the wakeup
         self.core.end_events()
 

@@ -20,7 +20,7 @@ from azimuth.cluster.front.protocol.resp import (
 )
 from azimuth.cluster.front.session.client_list import ClientsView, Selection, merge_lines, own_listing
 from azimuth.cluster.front.session.client_list import describe as describe
-from azimuth.cluster.front.session.session import Session
+from azimuth.cluster.front.session.session import Session, give_up_all
 
 _NAME_BYTES: Final = bytes(range(33, 127))
 
@@ -61,11 +61,9 @@ def _chosen(session: Session, args: list[bytes], view: ClientsView) -> list[Sess
 
 
 def _end(session: Session, ended: list[Session]) -> None:
-    for one in sorted(ended, key=lambda one: one.id):
-        if one is session:
-            one.node_commands.close_after_reply()
-        else:
-            one.give_up(CloseReason.KILLED)
+    if session in ended:
+        session.node_commands.close_after_reply()
+    give_up_all((one for one in ended if one is not session), CloseReason.KILLED)
 
 
 def ask_leader_too(session: Session, args: list[bytes], view: ClientsView) -> tuple[bytes, Rewrite]:

@@ -7,7 +7,7 @@ error: INDOUBT if it may have written, TRYAGAIN for a read.
 A bug in a `contained` method closes only this connection (front/clients/client_errors.py).
 """
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Final, Protocol
@@ -324,6 +324,19 @@ class Session:
         if not self.pipeline.is_answered or self.needs_python:
             return False
         return not self.lanes.has_settings or self.lanes.can_detach
+
+    @property
+    def has_state_in_lanes(self) -> bool:
+        """Whether the loss of the lanes affects the session. Most sessions are idle, and it does not."""
+        return bool(
+            self.replies
+            or self.replies.lane is not None
+            or self.lanes.dedicated is not None
+            or self.subscriber.subscriptions is not None
+            or self.pipeline.binding is not None
+            or self.pipeline.stall is not None
+            or self.closing.reason is not None
+        )
 
     @property
     def may_block(self) -> bool:
@@ -897,3 +910,22 @@ class Session:
         """Stop receiving other clients' invalidations. The engine then notifies those clients."""
         for relay in list(self.relays):
             relay.close()
+
+
+def give_up_all(sessions: Iterable[Session], reason: CloseReason, *, at_once: bool = False) -> None:
+    """Give up on `sessions`, which belong to one node or router, over several iterations of the event loop.
+
+    No client's command starts until all are done, so these clients run none, and no push serves one that is
+    blocked. They get no further messages either. PSYNC clients come first, because their stream continues.
+    """
+    if not (ordered := sorted(sessions, key=lambda one: (not one.is_psync_client, one.id))):
+        return
+    host = ordered[0]._host
+
+    def give_up(session: Session) -> None:
+        call_for(session, session.give_up, reason, at_once=at_once)
+
+    host.turns.run_exclusively(host.now_us, (partial(give_up, one) for one in ordered))
+    for session in ordered if host.turns.holds_commands else ():
+        session.subscriber.drops_messages = True
+        host.monitors.remove(session)

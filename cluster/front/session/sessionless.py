@@ -61,6 +61,7 @@ class SessionlessClients:
         self._revoked: dict[Callable[[ConnectionRecord], bool], set[int]] = {}  # see `disconnect_where`
         self._opening = RecurringPass(timers)
         self._without_lanes: set[int] = set()  # the bound streams that must end when they get a session
+        self._with_lost_replies: set[int] = set()  # likewise; C runs no further command of these clients
         self._to_open: OrderedDict[int, None] = OrderedDict()  # by their ids in C
         self._create_session = create_session
         self._native_path: NativePath | None = None
@@ -145,8 +146,9 @@ class SessionlessClients:
         """Give the client with the id `number` in C a session, unless it has one or is closed."""
         native_path = self._native_path
         assert native_path is not None, "the client belongs to the native path"
-        lacks_lanes = number in self._without_lanes
+        lacks_lanes, has_lost_replies = number in self._without_lanes, number in self._with_lost_replies
         self._without_lanes.discard(number)
+        self._with_lost_replies.discard(number)
         if (client := native_path.core.admission.take(number)) is None:
             return
         assert self._owner is not None, "C accepts clients only after it has been offered one"
@@ -162,6 +164,8 @@ class SessionlessClients:
             on_opened(session)
         native_path.upstreams.on_stream_session(client.connection, session)
         call_for(session, self._take_over, session, client)
+        if has_lost_replies:
+            transport.on_replies_lost()
         if lacks_lanes:
             session.on_engine_lost("")
         if any(number in among and is_revoked(client.record) for is_revoked, among in self._revoked.items()):
@@ -193,19 +197,20 @@ class SessionlessClients:
         """Give a session to the clients that are not a router's bound stream."""
         self._open(self._find(SessionlessFilter.DIRECT))
 
-    def open_bound(self, with_lost_replies: list[int]) -> None:
-        """Give a session to the routers' bound streams, which end with the lanes to the engine.
+    def on_lanes_lost(self, with_lost_replies: list[int]) -> None:
+        """Give a session to the clients that end with the lanes to the engine, over several iterations of the
+        event loop. These are the clients `with_lost_replies`, and the routers' bound streams.
 
-        The caller ends those that have a session on return, which include all `with_lost_replies`. The others
-        end when they get theirs. By then a router has usually closed them.
+        The caller ends the streams that have a session on return. All others end when they get theirs. By
+        then a router has usually closed them.
         """
-        self._without_lanes.difference_update(with_lost_replies)
-        self._open(with_lost_replies)
-        self._open_gradually(numbers := self._find(SessionlessFilter.BOUND))
+        self._with_lost_replies.update(with_lost_replies)
+        numbers = self._find(SessionlessFilter.BOUND)
+        self._open_gradually([*with_lost_replies, *numbers])
         self._without_lanes.update(number for number in numbers if number in self._to_open)
 
     def end_streams_without_lanes(self) -> None:
-        """Finish the work of `open_bound` now, because C would run their commands on new lanes."""
+        """Finish the work of `on_lanes_lost` now, because C would run their commands on new lanes."""
         self._open(sorted(self._without_lanes))
 
     def open_with_id(self, client_id: int) -> None:

@@ -73,6 +73,7 @@ class Subscriber:
         """Create the state of a client without subscriptions. `on_confirmation_lost` is called if the
         connection closes while a transaction waits for a confirmation."""
         self.subscriptions: Subscriptions | None = None  # None until the first pub/sub command
+        self.drops_messages = False  # the client is about to be disconnected
         self._client = client
         self._host = host
         self._pipeline = pipeline
@@ -282,14 +283,14 @@ class Subscriber:
         return source.open(engine, resumption, user, protocol, receiver)
 
     def on_batch(self, batch: Batch) -> None:
-        if self._is_forwarder:
+        if self._is_forwarder and not self.drops_messages:
             self._write_push(batch.encode())
 
     def on_growth(self, size: int) -> None:
         self._output.memory.add(size)
 
     def on_messages(self, data: bytes) -> None:
-        if self._is_forwarder:
+        if self._is_forwarder or self.drops_messages:
             return
         if any(one.for_exec is None for one in (*self._answered[:1], *islice(self._in_flight, 1))):
             self._write_push(data)  # a message must not follow the confirmation of its UNSUBSCRIBE

@@ -12,7 +12,7 @@ from collections.abc import Mapping
 
 from azimuth.cluster.az.topology import NodeSpec
 from azimuth.cluster.front.clients.close_reasons import CloseReason
-from azimuth.cluster.front.session.session import Session
+from azimuth.cluster.front.session.session import Session, give_up_all
 from azimuth.cluster.node.context import NodeContext
 
 HOLDS_SHARED_STATE = False
@@ -66,9 +66,8 @@ class Availability:
     def _disconnect_waiting_clients(self) -> None:
         waiting = [
             session
-            for _, session in sorted(self._sessions.items())
+            for session in self._sessions.values()
             if session.subscriber.is_subscribed or session.replies.blocked_in or session.native.status.blocked
         ]
         self._context.log.warning("cannot_serve_clients", disconnected=len(waiting))
-        for session in waiting:
-            session.give_up(CloseReason.NO_PRIMARY, at_once=True)
+        give_up_all(waiting, CloseReason.NO_PRIMARY, at_once=True)

@@ -66,7 +66,7 @@ from azimuth.cluster.front.session.local_commands import ANSWERS
 from azimuth.cluster.front.session.outage_wait import Outages
 from azimuth.cluster.front.session.script_loader import ScriptLoader
 from azimuth.cluster.front.session.sender_search import SenderSearch, unknown_client
-from azimuth.cluster.front.session.session import Session
+from azimuth.cluster.front.session.session import Session, give_up_all
 from azimuth.cluster.front.session.sessionless import SessionlessClients
 from azimuth.cluster.node.applied_indexes import AppliedIndexes
 from azimuth.cluster.node.clients.active_expiry import ActiveExpiry
@@ -165,6 +165,7 @@ class Clients(Part):
         self.now_us = context.host.now_us
         self.sessions = sessions
         self.turns = turns
+        turns.on_hold_changed.add(self.publish_state)
         self.lanes = lanes
         self.foreign_slots = ForeignSlots(context, lanes, sessions, self._unblock_readers)
         self.forwarder = forwarder = lanes.forwarder
@@ -379,10 +380,9 @@ class Clients(Part):
             return may_not_stay(address.rpartition(":")[0])
 
         self.sessionless.forget_decisions()
-        for session_id in sorted(self.sessions):
-            session = self.sessions[session_id]
-            if is_refused(session.address):
-                session.give_up(CloseReason.ACCESS_ENDED)
+        give_up_all(
+            (one for one in self.sessions.values() if is_refused(one.address)), CloseReason.ACCESS_ENDED
+        )
         self.sessionless.disconnect_where(lambda record: is_refused(record.address))
         if self.native_path is not None:
             self.native_path.upstreams.disconnect_addresses(is_refused)
@@ -395,21 +395,23 @@ class Clients(Part):
         """Disconnect the clients of a stale node that get output without sending commands. They would wait
         in vain, keep an outdated cache, or outlast their user."""
         state = self._staleness
-        if self.now_us() < state.expiry_us or state.allows_stale_reads:
+        if self.now_us() < state.expiry_us or state.allows_stale_reads or self.turns.holds_commands:
             return
         self.sessionless.open_those_with_state()
+        listeners = []
         for _, session in sorted(self.sessions.items()):
             is_blocked = session.replies.blocked_in is not None or session.native.status.blocked
             sees_commands = state.has_stale_users and (self.monitors.has(session) or session.is_psync_client)
             if is_blocked or sees_commands or session.subscriber.is_subscribed or session.tracking.is_on:
                 session.tracking.invalidate_all()
-                session.give_up(CloseReason.NO_PRIMARY, at_once=True)
+                listeners.append(session)
+        give_up_all(listeners, CloseReason.NO_PRIMARY, at_once=True)
 
     def dismiss_all(self) -> None:
         """Close each client's connection after its next reply, because this node is about to stop serving.
         This also applies to clients that connect later."""
         self._dismisses = True
-        self.sessionless.open_all()
+        self.sessionless.open_all_gradually()
         for session in self.sessions.values():
             session.pipeline.dismiss()
 
@@ -868,6 +870,8 @@ class Clients(Part):
             self.server_state.script_loader.forget()
         for session_id in sorted(self.sessions):
             session = self.sessions[session_id]
+            if not session.has_state_in_lanes:
+                continue
             # Skip sessions whose lanes go to another node, unless they also wait for the local engine.
             is_subscribed = self.forwarder is not None and self.forwarder.has_subscriptions(session)
             is_elsewhere = session.lanes.is_at_leader or (is_subscribed and not session.lanes.is_at_primary)
@@ -1032,6 +1036,7 @@ class Clients(Part):
             holds_commands=context.installing
             or not context.users.lanes_open
             or self.revocations > 0
+            or self.turns.holds_commands
             or self.now_us() >= self._staleness.expiry_us
             or (self.forwarder is None and self._clocks.is_ahead_of_leader)
             or (bool(context.read_refusal) and not self.is_forwarding)
