@@ -17,7 +17,6 @@ without a successor, as when the whole cluster stops, exits at once. So does any
 from typing import Final, Protocol
 
 from azimuth.cluster.front.clients.work_budget import RecurringPass
-from azimuth.cluster.front.session.session import Session
 from azimuth.cluster.node.clients.manager import Clients
 from azimuth.cluster.node.host import Sleep
 from azimuth.cluster.node.node import Node
@@ -53,7 +52,7 @@ async def leave(node: Node, sleep: Sleep, listener: Listener | None, *, has_acti
         await _until_quiet(clients, sleep)
     closing = RecurringPass(node.host)
     for _ in range(round(GOODBYE_S / POLL_S)):
-        closing.maybe_start(lambda: list(clients.sessions.values()), Session.disconnect_if_silent)
+        closing.maybe_start(lambda: list(clients.sessions.values()), lambda one: one.disconnect_if_silent())
         if not clients.info.connections_open():
             break
         await sleep(POLL_S)

@@ -20,7 +20,12 @@ class FakeNode:
         self.host = SimpleNamespace(now_us=lambda: 0)
         self.clients = SimpleNamespace(
             sessions={1: SimpleNamespace(disconnect_if_silent=self.disconnect_if_silent)},
-            info=SimpleNamespace(connections_received=lambda: 1, commands_seen=self.commands_seen),
+            info=SimpleNamespace(
+                connections_received=lambda: 1,
+                commands_seen=self.commands_seen,
+                connections_open=lambda: len(self.clients.sessions),
+            ),
+            turns=SimpleNamespace(holds_commands=False),
             is_moving_blocked=False,
             dismiss_all=lambda: self.did.append("dismiss"),
             disconnect_all=lambda: self.did.append("disconnect"),
