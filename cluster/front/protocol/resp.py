@@ -25,6 +25,7 @@ import re
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from enum import Enum, auto
+from functools import cache
 from io import BytesIO
 from typing import Any, Final, NamedTuple
 
@@ -89,14 +90,12 @@ class ParserLimits:
 
 
 # Short lengths in their only valid form: no plus sign, no leading zero, no blank. `_integer` reads the rest.
-_HEADERS: Final = [b"$%d" % size for size in range(4096)]
-_SIZES: Final = {b"%d" % size: size for size in range(len(_HEADERS))}
+_SIZES: Final = {b"%d" % size: size for size in range(4096)}
 _STRICT_INTEGER: Final = re.compile(rb"-?[1-9][0-9]{0,18}|0")
 _NAME_BYTES_MAX: Final = 32  # a name of up to this size is read even if its command is too large
 _STEPS_MAX: Final = 2000  # parser steps per call, two for each argument: 1 to 2 ms
-_WINDOW_BYTES: Final = 64 << 10  # how much of a reply is split at a time
+_SLICE_BYTES_MAX: Final = 64 << 10  # a longer part of the input is copied through a view
 _PIECE_BYTES: Final = 16 << 10  # how much input hiredis gets at a time
-_MANY: Final = 1000  # from this many outstanding elements on, a reply is split in bulk
 _ASTERISK: Final = ord("*")
 _DOLLAR: Final = ord("$")
 
@@ -359,7 +358,7 @@ class CommandParser:
 
 def _copy(buffer: bytearray, start: int, end: int) -> bytes:
     """Return a part of `buffer`. Slicing is faster for a short part, but holds a second copy for a moment."""
-    return bytes(buffer[start:end] if end - start < _WINDOW_BYTES else memoryview(buffer)[start:end])
+    return bytes(buffer[start:end] if end - start < _SLICE_BYTES_MAX else memoryview(buffer)[start:end])
 
 
 def parse_all(data: bytes) -> Iterator[Any]:
@@ -373,19 +372,6 @@ def parse_all(data: bytes) -> Iterator[Any]:
         reader.feed(data[start : start + _PIECE_BYTES])
         while (value := reader.gets()) is not False:
             yield value
-
-
-def _short_bulks(buffer: bytes | bytearray, position: int, most: int) -> tuple[list[bytes], int]:
-    """Parse up to `most` consecutive short bulk strings at `position` in one step, as a fast path. Returns
-    the strings and their end position. Returns no strings if any examined element is long, contains CRLF, or
-    is not a bulk string."""
-    tokens = bytes(buffer[position : position + _WINDOW_BYTES]).split(CRLF)
-    count = min((len(tokens) - 1) // 2, most)  # the last piece is what follows the last CRLF
-    headers, bodies = tokens[0 : 2 * count : 2], tokens[1 : 2 * count : 2]
-    lengths = list(map(len, bodies))
-    if count == 0 or max(lengths) >= len(_HEADERS) or list(map(_HEADERS.__getitem__, lengths)) != headers:
-        return [], position
-    return bodies, position + sum(lengths) + sum(map(len, headers)) + 4 * count
 
 
 def _integer(digits: bytes | bytearray) -> int | None:
@@ -469,6 +455,9 @@ _PAIRS: Final = frozenset(b"%|")  # a count, then twice that many elements
 _KINDS: Final = _LINES | _BULKS | _LISTS | _PAIRS
 _ATTRIBUTE: Final = ord("|")  # precedes the reply that it belongs to
 _INCOMPLETE: Final = (-1, 0)
+_RUN: Final = 8  # so many short elements are skipped in one step
+_SHORT_BYTES_MAX: Final = 255  # each length is a branch of a pattern, which takes time to compile
+_RUN_RETRY_BYTES: Final = 4096  # after a step has failed, the next one waits this far, or for a new aggregate
 
 
 def reply_end(buffer: bytes, position: int) -> int:
@@ -479,18 +468,38 @@ def reply_end(buffer: bytes, position: int) -> int:
     that arrive in many pieces.
     """
     waiting = 1
-    slowly_until = 0
+    more = slowly_until = 0
     while waiting:
-        if waiting >= _MANY and position >= slowly_until:
-            bulks, position = _short_bulks(buffer, position, waiting)
-            waiting -= len(bulks)
-            slowly_until = position if bulks else position + _WINDOW_BYTES
-            continue
+        if waiting > _RUN and (more >= _RUN or position >= slowly_until):
+            position, waiting = _skip_runs(buffer, position, waiting)
+            slowly_until = position + _RUN_RETRY_BYTES
         position, more = _element_end(buffer, position)
         if position < 0:
             return -1
         waiting += more - 1
     return position
+
+
+def _skip_runs(buffer: bytes | bytearray, position: int, waiting: int) -> tuple[int, int]:
+    """Skip runs of short bulk strings and integers among the `waiting` elements at `position`, but never the
+    last element. Returns the new position and the number of remaining elements."""
+    match = _run_pattern().match
+    while waiting > _RUN and (run := match(buffer, position)):
+        position, waiting = run.end(), waiting - _RUN
+    return position, waiting
+
+
+@cache
+def _run_pattern() -> re.Pattern[bytes]:
+    """Return the pattern for `_RUN` elements. It branches on each digit of a string's length, and then skips
+    that many bytes, so a string may have any content."""
+
+    def after(digits: bytes) -> bytes:
+        longer = [digit for digit in range(10) if 0 < int(b"%b%d" % (digits, digit)) <= _SHORT_BYTES_MAX]
+        branches = [b"%d%b" % (digit, after(b"%b%d" % (digits, digit))) for digit in longer]
+        return b"(?:%b)" % b"|".join([rb"\r\n.{%b}+" % digits if digits else rb"0\r\n", *branches])
+
+    return re.compile(rb"(?:(?:\$%b|:\d++)\r\n){%d}+" % (after(b""), _RUN), re.DOTALL)
 
 
 def _element_end(buffer: bytes | bytearray, position: int) -> tuple[int, int]:
@@ -558,17 +567,15 @@ class ReplySplitter:
             buffer = self._line
         replies: list[bytes] = []
         start, position, waiting = 0, self._missing_bytes, self._waiting
-        size, slowly_until = len(buffer), 0
+        size, more, slowly_until = len(buffer), 0, 0
         while position <= size:
             if not waiting:
                 last_part = memoryview(buffer)[start:position]
                 replies.append(bytes(last_part) if start else self._completed_with(last_part))
                 start, waiting = position, 1
-            elif waiting >= _MANY and position >= slowly_until:
-                bulks, position = _short_bulks(buffer, position, waiting - 1)
-                waiting -= len(bulks)
-                slowly_until = position if bulks else position + _WINDOW_BYTES
-                continue
+            elif waiting > _RUN and (more >= _RUN or position >= slowly_until):
+                position, waiting = _skip_runs(buffer, position, waiting)
+                slowly_until = position + _RUN_RETRY_BYTES
             end, more = _element_end(buffer, position)
             if end < 0 and (end := position + _bulk_bytes(buffer, position)) == position:
                 break

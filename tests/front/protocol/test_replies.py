@@ -1,5 +1,6 @@
 """Engine replies are split at their boundaries."""
 
+import cProfile
 import itertools
 
 import pytest
@@ -124,3 +125,32 @@ def test_random_replies_give_an_end_or_a_value_error(data: bytes, position: int)
     except ValueError:
         return
     assert end == -1 or position < end <= len(data)
+
+
+short_leaf = st.one_of(
+    st.integers(0, 300).map(lambda size: b"$%d\r\n%b\r\n" % (size, (b"\r\n:1\r\n$0\r\n" * 30)[:size])),
+    st.integers(-1, 10**18).map(lambda number: b":%d\r\n" % number),
+)
+
+
+@given(st.lists(st.lists(short_leaf, min_size=7, max_size=40), min_size=1, max_size=3), leaf, st.data())
+@settings(deadline=None)
+def test_runs_of_short_elements_end_with_their_reply(
+    arrays: list[list[bytes]], other: bytes, data: st.DataObject
+) -> None:
+    encoded = [aggregate(b"*", items) for items in arrays]
+    nested = aggregate(b"*", [*arrays[0], other, *encoded, *arrays[-1]])
+    expected = [*encoded, *arrays[0], nested, *arrays[-1]]
+    stream = b"".join(expected)
+    ends = list(itertools.accumulate(map(len, expected)))
+    assert [reply_end(stream, start) for start in [0, *ends[:-1]]] == ends
+    step, splitter = data.draw(st.integers(1, len(stream))), ReplySplitter()
+    pieces = [stream[at : at + step] for at in range(0, len(stream), step)]
+    assert [reply for piece in pieces for reply in splitter.feed(piece)] == expected
+
+
+def test_long_array_of_short_strings_is_not_scanned_element_by_element() -> None:
+    reply = b"*2\r\n$1\r\n0\r\n" + aggregate(b"*", [b"$%d\r\n%b\r\n" % (n, b"k" * n) for n in range(256)])
+    with cProfile.Profile() as profile:
+        assert ReplySplitter().feed(reply) == [reply]
+    assert sum(entry.callcount for entry in profile.getstats()) < 256
