@@ -300,6 +300,31 @@ def test_slow_log_with_threshold_zero_fills_up_and_names_the_client(
     assert all("asker" in str(entry["client_name"]) for entry in ours), ours
 
 
+def test_slow_log_returns_the_requested_count_among_the_nodes_own_entries(connect: list[Connection]) -> None:
+    one = connect[0]
+    try:
+        one.call("CONFIG", "SET", "slowlog-log-slower-than", 0)  # this also logs a ROLE after each command
+        for number in range(30):
+            one.call("GET", f"{{here}}{number}")
+        one.call("CONFIG", "SET", "slowlog-log-slower-than", -1)
+        whole = one.call("SLOWLOG", "GET", -1)
+
+        def engine_calls() -> int:
+            return int(re.findall(rb"slowlog\|get:calls=(\d+)", one.call("INFO", "commandstats"))[0])
+
+        def needs_second_attempt() -> bool:
+            before = engine_calls()
+            for words in ("SLOWLOG GET 20", "CLIENT REPLY SKIP", "SLOWLOG GET 20", "ECHO behind"):
+                one.send(*words.split())
+            assert [one.read(), one.read()] == [whole[:20], b"behind"]
+            return engine_calls() - before == 4
+
+        wait_until(needs_second_attempt, "both commands have fetched too few entries at first")
+        assert one.call("SLOWLOG", "GET", 1) == whole[:1]
+    finally:
+        one.call("CONFIG", "SET", "slowlog-log-slower-than", 10_000)
+
+
 def test_commands_answered_by_the_node_appear_in_commandstats(connect: list[Connection]) -> None:
     one = connect[0]
     for words in ("CONFIG RESETSTAT", "ECHO a", "ECHO b", "SELECT 99", "CLIENT ID"):

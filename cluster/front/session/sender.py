@@ -63,6 +63,7 @@ class Sender:
         self._tracking = tracking
         self._timeout = timeout
         self._positioned: Command | None = None  # an XREAD whose streams have been looked up
+        self._needs_whole_log: Command | None = None  # a SLOWLOG GET that is dispatched again
 
     def send(self, command: Command, spec: CommandSpec, *, dedicated: bool) -> bool:
         """Send a command to the local engine or the leader, and return whether it was sent.
@@ -158,6 +159,8 @@ class Sender:
         raw, rewrite = self.translate(command, spec)
         if spec.full_name == "script|load":
             rewrite = self.cache_when_loaded(command, rewrite, is_forwarded=False)
+        elif spec.full_name == "slowlog|get" and command is not self._needs_whole_log:
+            raw, rewrite = self._for_newest_entries(command) or (raw, rewrite)
         refusal = engine_of(self._host).write_refusal if route is Route.PRIMARY else ""
         if route is Route.REPLICA and self._host.server_state.scripts.may_publish(command, spec):
             refusal = (
@@ -183,6 +186,22 @@ class Sender:
             lane.completions.add(receiver, completion)
         self._submit(lane, receiver, spec, raw)
         return True
+
+    def _for_newest_entries(self, command: Command) -> tuple[bytes, Rewrite] | None:
+        """Translate a SLOWLOG GET so that it fetches only the newest entries, and is dispatched again if they
+        do not suffice. Returns None if it needs the whole log."""
+        slow_clients = engine_of(self._host).lanes.slow_clients
+        if (count := slow_clients.newest_count(command.args)) is None:
+            return None
+
+        def rewrite(reply: bytes) -> bytes:
+            if (result := slow_clients.rewrite_newest(reply, command.args)) is None:
+                self._needs_whole_log = command
+                self._pipeline.dispatch_again(command)
+            return result or b""
+
+        self._pipeline.stall_until_drained()
+        return encode_command([command.args[0], b"GET", b"%d" % count]), rewrite
 
     def _omits_record(self, spec: CommandSpec) -> bool:
         """Return whether a numbered command gets no completion record, because it only reads and the disks

@@ -24,6 +24,7 @@ from azimuth.cluster.front.native.core import SlowCommand
 from azimuth.cluster.front.native.path import SCRIPTED
 from azimuth.cluster.front.protocol.command_table import CommandSpec, CommandTable, Disposition, policy
 from azimuth.cluster.front.protocol.resp import (
+    INT_MAX,
     encode_array,
     encode_bulk,
     encode_command,
@@ -49,6 +50,7 @@ NOTED_BYTES: Final = 64 << 10  # of a client's name, and of a transaction whose 
 LATE_RECORD_MS: Final = 250  # how long after a read the record of one of its entries can still arrive
 UNKNOWN_ADDRESS: Final = b"?:0"  # as in Valkey; clients such as Jedis need a host and a port
 ARGS_MAX, ARG_BYTES_MAX = 32, 128  # the engine truncates logged commands to these limits
+SPARE_ENTRIES: Final = 5  # fetched beyond a client's count, because some may be the node's own commands
 OMITTED_ARGS_MAX: Final = 10_000  # of an entry whose keys are looked for
 
 Entry = Sequence[Any]  # of the engine's log: id, Unix time, µs or bytes, arguments, address, name
@@ -265,6 +267,24 @@ class SlowClients:
                 self._senders[log][tuple(entry[:3])] = sender
                 batch.matched.add((log, place, part))
 
+    def newest_count(self, args: list[bytes]) -> int | None:
+        """Return how many of the engine's newest entries usually suffice for the SLOWLOG GET `args`, or None
+        if all are needed. Records are matched against the whole log, and a low threshold would log a second
+        attempt."""
+        count = strict_integer(args[2] if len(args) > 2 else DEFAULT_COUNT)
+        if count is None or not 0 <= count < INT_MAX or len(args) > 3 or 0 <= self.logged_us < SLOW_US:
+            return None
+        return None if self._unread or self._being_read else count + SPARE_ENTRIES
+
+    def rewrite_newest(self, reply: bytes, args: list[bytes]) -> bytes | None:
+        """Rewrite a reply with up to `newest_count` entries like `rewrite`. Returns None if the whole log
+        could give another result."""
+        if (asked := self.newest_count(args)) is None:
+            return reply if reply[:1] == b"-" else None
+        result = self.rewrite(reply, args)
+        is_cut = reply.startswith(b"*%d\r\n" % asked)
+        return None if is_cut and not result.startswith(b"*%d\r\n" % (asked - SPARE_ENTRIES)) else result
+
     def rewrite(self, reply: bytes, args: list[bytes]) -> bytes:
         """Rewrite the engine's SLOWLOG or COMMANDLOG reply for a client.
 
@@ -292,7 +312,7 @@ class SlowClients:
 def _encoded(command: LoggedCommand) -> bytes:
     numbers = map(encode_integer, (command.id, command.at_s, command.amount))
     sender = map(encode_bulk, (command.address or UNKNOWN_ADDRESS, command.name))
-    return encode_array([*numbers, encode_array([encode_bulk(arg) for arg in command.args]), *sender])
+    return encode_array([*numbers, encode_command(command.args), *sender])
 
 
 def _logged_part(args: Sequence[bytes]) -> tuple[bytes, ...]:

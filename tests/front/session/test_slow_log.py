@@ -103,6 +103,18 @@ def test_engine_is_asked_for_all_entries_and_reports_invalid_counts() -> None:
     assert for_engine([b"SLOWLOG", b"GET", b"-2"]) == hiredis.pack_command(("SLOWLOG", "GET", "-2"))
 
 
+@pytest.mark.parametrize(("own", "total", "suffices"), [(5, 40, True), (6, 40, False), (6, 14, True)])
+def test_newest_entries_are_used_only_if_they_give_the_same_reply(own, total, suffices) -> None:
+    commands = [[b"ROLE"]] * own + [[b"GET", b"k"]] * (total - own)
+    entries = [[total - place, 0, 9, words, b"", b""] for place, words in enumerate(commands)]
+    clients, args = SlowClients(), [b"SLOWLOG", b"GET"]
+    newest = _encode(entries[: clients.newest_count(args)])
+    expected = clients.rewrite(_encode(entries), args) if suffices else None
+    assert clients.rewrite_newest(newest, args) == expected
+    clients.add([record(b"app", b"GET", b"k")])
+    assert clients.rewrite_newest(newest, args) is None, "an older entry may belong to the record"
+
+
 def _encode(entry: object) -> bytes:
     if isinstance(entry, list):
         return encode_array([_encode(each) for each in entry])
