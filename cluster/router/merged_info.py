@@ -17,6 +17,7 @@ HOLDS_SHARED_STATE = False
 
 Values = Sequence[bytes]  # of one field, from the shards that have it
 _NUMBER: Final = re.compile(rb"(-?\d+(?:\.(\d+))?)(%?)")
+_HAS_PARTS: Final = re.compile(rb"db\d+$|engine_\d+$|cmdstat_|errorstat_|latency_percentiles_")
 _REPLACED: Final = {b"cluster_enabled": b"0", b"redis_mode": b"standalone", b"server_mode": b"standalone"}
 # The denominator of each ratio, as fields to add, or with a minus sign to subtract.
 _DENOMINATORS: Final = {
@@ -51,6 +52,8 @@ def weighted_mean(values: Sequence[float], weights: Sequence[float]) -> float:
 
 def _combined(combine: Callable[[list[float]], float], values: Values) -> bytes | None:
     """Combine numbers, and keep their format. Returns None if one of `values` is no number."""
+    if all(map(bytes.isdigit, values)) and max(numbers := list(map(int, values))) < 1 << 63:
+        return b"%d" % round(combine([*numbers]))  # most fields are such counts
     found = [match for value in values if (match := _NUMBER.fullmatch(value))]
     if len(found) < len(values):
         return None
@@ -141,16 +144,16 @@ def _merged_info(texts: Sequence[bytes]) -> bytes:
 
 def _merged_field(name: bytes, shards: Sequence[Mapping[bytes, bytes]]) -> bytes | None:
     """Return the value of a field for the whole cluster, or None if it has none."""
-    having = [fields for fields in shards if name in fields]
-    values = [fields[name] for fields in having]
+    values = [fields[name] for fields in shards if name in fields]
     if not values or name in _REPLACED:
         return _REPLACED.get(name)
     if name.endswith(b"_human") and (size := _merged_field(name.removesuffix(b"_human"), shards)):
         return _human_size(int(size)) if size.isdigit() else None
     if name in _DENOMINATORS:
+        having = [fields for fields in shards if name in fields]
         weights = [sum(_signed(fields, term) for term in _DENOMINATORS[name].split()) for fields in having]
         return _combined(partial(weighted_mean, weights=weights), values)
-    if re.match(rb"db\d+$|engine_\d+$|cmdstat_|errorstat_|latency_percentiles_", name):
+    if _HAS_PARTS.match(name):
         parts = [dict(part.partition(b"=")[::2] for part in value.split(b",")) for value in values]
         merged = {part: _merged_field(part, parts) for one in parts for part in one}
         return b",".join(part + b"=" + value for part, value in merged.items() if value is not None)

@@ -22,7 +22,8 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import lru_cache, partial
-from itertools import accumulate
+from itertools import accumulate, groupby
+from operator import itemgetter
 from typing import Final, NamedTuple
 
 from azimuth.cluster.front.lanes.reply_rewriting import change_pairs, change_text
@@ -31,13 +32,11 @@ from azimuth.cluster.front.protocol.resp import encode_bulk, encode_integer, enc
 
 FORWARDER_PREFIX: Final = "forwarder_"  # see client_counts.py
 # These patterns begin with literal text, which is found ten times as fast as the start of a line.
-_CLIENTS: Final = re.compile(rb"# Clients\r\n(?:[^\r\n]+\r\n)*")
 _REPLICAS: Final = re.compile(rb"connected_slaves:\d+\r?\n(?:slave\d+:[^\n]*\n)*")
 _OF_COMMAND: Final = re.compile(rb"\n(?:cmdstat|latency_percentiles_usec)_([a-z|-]+):[^\n]*")
 _COMMANDS: Final = re.compile(rb"# Commandstats\r\n((?:cmdstat_[^\n]*\n)*)")
 _ERRORS: Final = re.compile(rb"# Errorstats\r\n(?:errorstat_[^\n]*\n)*")
 _ERROR: Final = re.compile(rb"\nerrorstat_([^:\r\n]*):count=(\d+)")
-_STATS: Final = re.compile(rb"# Stats\r\n(?:[^\r\n]+\r\n)*")
 _PRIMARY: Final = re.compile(rb"master_host:[^\n]*\nmaster_port:[^\n]*\nmaster_link_status:[^\n]*\n")
 _NEEDS_PRIMARY: Final = re.compile(rb"glide|SE\.Redis", re.I)  # valkey-glide and StackExchange.Redis
 
@@ -191,8 +190,12 @@ def _primary_lines(replication: Replication) -> bytes:
 
 
 def _lines_with(prefix: str, facts: Mapping[str, object]) -> bytes:
-    lines = [f"{name}:{value}\r\n" for name, value in facts.items() if name.startswith(prefix)]
-    return "".join(lines).encode()
+    return "".join([f"{name}:{facts[name]}\r\n" for name in _names_with(prefix, tuple(facts))]).encode()
+
+
+@lru_cache(16)
+def _names_with(prefix: str, names: tuple[str, ...]) -> list[str]:
+    return [name for name in names if name.startswith(prefix)]
 
 
 def as_node(
@@ -214,16 +217,21 @@ def as_node(
         body = _PRIMARY.sub(lambda found: _primary_lines(replication), body)
         body = _OF_COMMAND.sub(_of_clients, body)
         body = _COMMANDS.sub(lambda found: b"# Commandstats\r\n" + answered.added_to(found[1]), body)
-        body = _STATS.sub(lambda found: found[0] + _lines_with("native_", facts), body)
-        body = _CLIENTS.sub(lambda found: found[0] + _lines_with(FORWARDER_PREFIX, facts), body)
         body = body.replace(
             b"# Cluster Info\r\n", f"# Cluster Info\r\n{facts.get('cluster_info', '')}".encode()
         )
-        return _ERRORS.sub(partial(_all_errors, errors), body)
+        body = _ERRORS.sub(partial(_all_errors, errors), body)
+        body = with_fields({**facts, "total_error_replies": Plus(sum(errors.values()))}, body)
+        body = _append_to_section(b"# Stats\r\n", _lines_with("native_", facts), body)
+        return _append_to_section(b"# Clients\r\n", _lines_with(FORWARDER_PREFIX, facts), body)
 
-    return with_facts(
-        {**facts, "total_error_replies": Plus(sum(errors.values()))}, change_text(reply, change)
-    )
+    return change_text(reply, change)
+
+
+def _append_to_section(title: bytes, lines: bytes, text: bytes) -> bytes:
+    before, found, rest = text.partition(title)
+    end = (title + rest + b"\r\n").find(b"\r\n\r\n") + 2 - len(title)
+    return b"".join([before, title, rest[:end], lines, rest[end:]]) if found else text
 
 
 def asks_for_role(args: Sequence[bytes], library: Mapping[bytes, bytes]) -> bool:
@@ -257,12 +265,25 @@ def with_facts(facts: Mapping[str, object], reply: bytes) -> bytes:
 def with_fields(facts: Mapping[str, object], text: bytes) -> bytes:
     """Return the `text` of an INFO reply, in which the fields that `facts` names have their value from
     there."""
-    return _fields_named(tuple(facts)).sub(partial(_field, facts), b"\n" + text)[1:]
+    parts = _fields_named(tuple(facts)).split("\n" + text.decode(errors="surrogateescape"))
+    for at in range(1, len(parts), 3):  # each name is followed by its value, and by the text up to the next
+        name, value = parts[at], parts[at + 1]
+        if name not in facts and "listener0" in facts:  # clients cannot reach the engine's own listeners
+            name = "listener0"
+        if (fact := facts.get(name)) is None:
+            fact = value
+        elif isinstance(fact, Plus):
+            fact = f"{float(value) + fact.amount:.{6 if '.' in value else 0}f}"
+        parts[at], parts[at + 1] = f"\n{name}:{fact}", ""
+    return "".join(parts)[1:].encode(errors="surrogateescape")
 
 
 @lru_cache(16)
-def _fields_named(names: tuple[str, ...]) -> re.Pattern[bytes]:
-    return re.compile(rb"\n(%b|listener\d*):([^\r\n]*)" % "|".join(names).encode())
+def _fields_named(names: tuple[str, ...]) -> re.Pattern[str]:
+    """Return the pattern for the fields `names`. It tries only those with the first letter of a line."""
+    groups = groupby(sorted([*names, r"listener\d*"]), itemgetter(0))
+    branches = [f"{letter}(?:{'|'.join(name[1:] for name in group)})" for letter, group in groups]
+    return re.compile(rf"\n({'|'.join(branches)}):([^\r\n]*)")
 
 
 def _all_errors(errors: Mapping[str, int], found: re.Match[bytes]) -> bytes:
@@ -288,13 +309,3 @@ def of_clients(reply: bytes, answered: Sequence[bytes] = ()) -> bytes:
     internal commands are dropped. `answered` holds encoded entries to add, for commands that the node has
     answered without the engine."""
     return change_pairs(reply, lambda name, head, value: head + value if _is_clients(name) else b"", answered)
-
-
-def _field(facts: Mapping[str, object], found: re.Match[bytes]) -> bytes:
-    name = found[1].decode()
-    if name.startswith("listener"):  # clients cannot reach the engine's own listener
-        name = "listener0"
-    fact = facts.get(name)
-    if isinstance(fact, Plus):
-        fact = f"{float(found[2]) + fact.amount:.{6 if b'.' in found[2] else 0}f}"
-    return found[0] if fact is None else f"\n{name}:{fact}".encode(errors="surrogateescape")
