@@ -135,7 +135,7 @@ class NativeClient(Protocol):
     def session(self) -> object: ...
     def on_event(self, *, has_input: bool, backpressured: bool, ended: bool, lost: bool) -> None: ...
     def on_replies_lost(self) -> None: ...
-    def maybe_give_back(self) -> None: ...
+    def maybe_give_back(self) -> bool: ...
 
 
 class Sessionless(Protocol):
@@ -556,11 +556,10 @@ class NativePath:
         self._ensure_session(client)
         return self.clients[client].session if client in self.clients else None
 
-    def take_back(self, client: int) -> None:
+    def maybe_take_back(self, client: int) -> bool:
         """Let C handle a client that Python has, without waiting for its next input, if its session allows
-        that."""
-        if client in self.clients:
-            self.clients[client].maybe_give_back()
+        that. Returns whether it does."""
+        return client in self.clients and self.clients[client].maybe_give_back()
 
     def forget(self, client: int) -> None:
         """Close the socket of a client whose session has ended."""

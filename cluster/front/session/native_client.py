@@ -208,10 +208,11 @@ class ThreadClient(SocketTransport):
         else:
             self.close()
 
-    def maybe_give_back(self) -> None:
-        """Return the client to the native path now, if Python has it and its session allows that."""
-        if self._is_handed_off and self._reads and self.session is not None:
-            self._maybe_give_back(self.session)
+    def maybe_give_back(self) -> bool:
+        """Return the client to the native path now, if Python has it and its session allows that. Returns
+        whether it does."""
+        session = self.session
+        return self._is_handed_off and self._reads and session is not None and self._maybe_give_back(session)
 
     def _maybe_give_back(self, session: Session) -> bool:
         """Let C continue with the client's input, if its session allows that. Returns whether it does."""

@@ -97,10 +97,10 @@ class NativeLink:
             return 0
         return self._native_path.core.take_blocked_us(self.client_id)
 
-    def take_back(self) -> None:
-        """Let the native path handle the client from now on, unless it does already."""
+    def maybe_take_back(self) -> bool:
+        """Let the native path handle the client from now on, and return whether it has changed hands."""
         assert self._native_path is not None
-        self._native_path.take_back(self.client_id)
+        return self._native_path.maybe_take_back(self.client_id)
 
     def close(self) -> None:
         self.client_id = 0

@@ -572,9 +572,10 @@ class Session:
 
     def return_to_native_path(self) -> None:
         """Switch to the native path now if that is possible, instead of at the client's next input."""
-        if self.native.can_take_back and not self.lanes.has_settings and self.can_use_native_path:
+        if not self.native.can_take_back or self.lanes.has_settings or self.native.maybe_take_back():
+            return
+        if self.can_use_native_path:  # C may have the client already, but not its current settings
             self.prepare_native_path()
-            self.native.take_back()
 
     @contained
     def restore(
