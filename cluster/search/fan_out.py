@@ -216,21 +216,22 @@ class FanOut:
                 self._retry(request, outdated, "Slots are moving between shards", POLL_US)
                 return None
         states = {shard: read_state(answer.state) for shard, answer in answers.items()}
-        for state in filter(None, states.values()):
+        for state in filter(None, dict.fromkeys(states.values())):
             request.authorize(state)
         backoff_us = min(POLL_US << min(request.retries, 8) >> 1, BACKOFF_US_MAX)
-        name = quoted(request.query.index_name or b"")
+        name = request.query.index_name or b""
         if len({state and (state.name, state.stamp, state.prefixes) for state in states.values()}) > 1:
             self._report_difference(request)
-            self._retry(request, list(states), f"Not all shards have the same index {name} yet", backoff_us)
+            problem = f"Not all shards have the same index {quoted(name)} yet"
+            self._retry(request, list(states), problem, backoff_us)
             return None
         filling = {
             shard: state.percent_filled for shard, state in states.items() if state and state.is_filling
         }
         if filling and request.needs_filled_index:
             problem = (
-                f"The index {name} is still being filled ({min(filling.values())}%), so the result would be "
-                "incomplete: retry when FT.INFO shows `indexing` 0"
+                f"The index {quoted(name)} is still being filled ({min(filling.values())}%), so the result "
+                "would be incomplete: retry when FT.INFO shows `indexing` 0"
             )
             self._retry(request, list(filling), problem, backoff_us)
             return None
