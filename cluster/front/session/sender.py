@@ -195,7 +195,7 @@ class Sender:
             return None
 
         def rewrite(reply: bytes) -> bytes:
-            if (result := slow_clients.rewrite_newest(reply, command.args)) is None:
+            if (result := slow_clients.rewrite_newest(reply, command.args, count)) is None:
                 self._needs_whole_log = command
                 self._pipeline.dispatch_again(command)
             return result or b""

@@ -269,21 +269,24 @@ class SlowClients:
 
     def newest_count(self, args: list[bytes]) -> int | None:
         """Return how many of the engine's newest entries usually suffice for the SLOWLOG GET `args`, or None
-        if all are needed. Records are matched against the whole log, and a low threshold would log a second
-        attempt."""
+        if all must be fetched at once. With a low threshold, a second attempt would show the first."""
         count = strict_integer(args[2] if len(args) > 2 else DEFAULT_COUNT)
         if count is None or not 0 <= count < INT_MAX or len(args) > 3 or 0 <= self.logged_us < SLOW_US:
             return None
-        return None if self._unread or self._being_read else count + SPARE_ENTRIES
+        return count + SPARE_ENTRIES
 
-    def rewrite_newest(self, reply: bytes, args: list[bytes]) -> bytes | None:
-        """Rewrite a reply with up to `newest_count` entries like `rewrite`. Returns None if the whole log
-        could give another result."""
-        if (asked := self.newest_count(args)) is None:
-            return reply if reply[:1] == b"-" else None
+    def rewrite_newest(self, reply: bytes, args: list[bytes], asked: int) -> bytes | None:
+        """Rewrite a reply with up to `asked` entries like `rewrite`. Returns None if the whole log could give
+        another result: too many entries are the node's own, or an older entry may match a record."""
+        if not reply.startswith(b"*%d\r\n" % asked):
+            return self.rewrite(reply, args)
+        oldest_s = next(parse_all(reply))[-1][1]
+        if any(
+            it.at_ms // 1000 - oldest_s < RECORD_DELAYS_S.stop for it in (*self._being_read, *self._unread)
+        ):
+            return None
         result = self.rewrite(reply, args)
-        is_cut = reply.startswith(b"*%d\r\n" % asked)
-        return None if is_cut and not result.startswith(b"*%d\r\n" % (asked - SPARE_ENTRIES)) else result
+        return result if result.startswith(b"*%d\r\n" % (asked - SPARE_ENTRIES)) else None
 
     def rewrite(self, reply: bytes, args: list[bytes]) -> bytes:
         """Rewrite the engine's SLOWLOG or COMMANDLOG reply for a client.

@@ -103,16 +103,20 @@ def test_engine_is_asked_for_all_entries_and_reports_invalid_counts() -> None:
     assert for_engine([b"SLOWLOG", b"GET", b"-2"]) == hiredis.pack_command(("SLOWLOG", "GET", "-2"))
 
 
-@pytest.mark.parametrize(("own", "total", "suffices"), [(5, 40, True), (6, 40, False), (6, 14, True)])
-def test_newest_entries_are_used_only_if_they_give_the_same_reply(own, total, suffices) -> None:
+@pytest.mark.parametrize(
+    ("own", "total", "recorded_ms", "suffices"),
+    [(5, 40, 4_000, True), (6, 40, 4_000, False), (0, 40, 3_999, False), (6, 14, 3_999, True)],
+)
+def test_newest_entries_are_used_only_if_they_give_the_same_reply(own, total, recorded_ms, suffices) -> None:
     commands = [[b"ROLE"]] * own + [[b"GET", b"k"]] * (total - own)
     entries = [[total - place, 0, 9, words, b"", b""] for place, words in enumerate(commands)]
-    clients, args = SlowClients(), [b"SLOWLOG", b"GET"]
-    newest = _encode(entries[: clients.newest_count(args)])
-    expected = clients.rewrite(_encode(entries), args) if suffices else None
-    assert clients.rewrite_newest(newest, args) == expected
-    clients.add([record(b"app", b"GET", b"k")])
-    assert clients.rewrite_newest(newest, args) is None, "an older entry may belong to the record"
+    clients, reference = (SlowClients(wall_ms=lambda: recorded_ms) for _ in range(2))
+    for one in (clients, reference):
+        one.add([record(b"app", b"GET", b"k")])
+    args = [b"SLOWLOG", b"GET"]
+    asked = clients.newest_count(args)
+    expected = reference.rewrite(_encode(entries), args) if suffices else None
+    assert clients.rewrite_newest(_encode(entries[:asked]), args, asked) == expected
 
 
 def _encode(entry: object) -> bytes:
