@@ -75,7 +75,7 @@ class Decoder:
         self._expiries_from: Position | None = None
         self._records = deque[SlotChange]()
         self._times = deque[TimePoint]()
-        self._shown, self._shown_ranges = frozenset[int](), tuple[SlotRange, ...]()
+        self._shown = frozenset[int]()
         self._arriving = slots_in(self.position.arriving)
         # By spelling: the name and the rewrite of each command that writes just its first argument.
         self._simple: dict[bytes, tuple[bytes, Callable[[list[bytes]], list[bytes]] | None]] = {}
@@ -87,8 +87,7 @@ class Decoder:
         """Show the changes of those of the shard's slots whose epoch is not behind that in `owners`."""
         owned = self.position.owned
         outdated = [(it.first, it.last) for it in owners.news(owned) if it.before is not None]
-        slots = slots_in([(run.first, run.last) for run in owned.runs]) - slots_in(outdated)
-        self._shown, self._shown_ranges = slots, tuple(ranges_of(slots))
+        self._shown = slots_in([(run.first, run.last) for run in owned.runs]) - slots_in(outdated)
 
     def add(self, run: LogRun) -> None:
         """Continue with `run`, which starts at the point of `position`."""
@@ -208,7 +207,7 @@ class Decoder:
         """Yield the changes of an effect that may write several keys, or none. `blank` has the rest."""
         if blank.name in FLUSHING:
             if self._shown:
-                yield blank._replace(arguments=words[1:], slots=self._shown_ranges)
+                yield blank._replace(arguments=words[1:], slots=tuple(ranges_of(self._shown)))
             return
         if self._arriving:
             self._remember_expiries(blank.name, words)

@@ -247,9 +247,8 @@ class SlotLedger:
             return []  # cluster.toml may be wrong, or its slots may have moved before an earlier log was lost
         topology = self.shard_map.topology
         if self.record.first_owners:  # the topology gets them only after a snapshot is installed
-            topology = replace(
-                topology, shards=with_first_owners(topology.shards, self.record.first_owners)[0]
-            )
+            shards, _ = with_first_owners(topology.shards, self.record.first_owners)
+            topology = topology if shards == topology.shards else replace(topology, shards=shards)
         logged = self.shard_map
         if (logged.topology.shards, logged.ownership) != (topology.shards, self.record.ownership):
             logged = ShardMap(topology)

@@ -23,7 +23,7 @@ MUTANTS = (
     Mutant(
         why="C serves reads until Python notices that the replica is stale",
         file=CLIENTS,
-        old="            held_from_us=self._staleness.expiry_us,\n",
+        old="            held_from_us=stale_from_us,\n",
         new="",
         test=TESTS + "test_process_that_resumes_after_the_limit_serves_no_read_before_its_next_tick",
     ),

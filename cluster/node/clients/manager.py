@@ -3,7 +3,7 @@
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext
 from functools import partial
-from itertools import zip_longest
+from operator import is_not
 from typing import cast
 
 from azimuth.cluster.access.acl import Access
@@ -184,7 +184,7 @@ class Clients(Part):
         host, is_plain = context.host, not context.cluster_enabled
         self.replicas = Replicas(context, applied, partial(psync.info, of_all_members=is_plain))
         # The inputs from which the native path's slots were last computed
-        self._native_slot_inputs: tuple[object, ...] = ()
+        self._native_slot_inputs: tuple[object, ...] = (None,)  # differs from any topology
         self._refused_logins = RefusedLogins()
         self._senders = SenderSearch(
             self, context.wall_ms, lambda: self.info.connections_received() - self.info.connections_open()
@@ -1014,7 +1014,7 @@ class Clients(Part):
             self.forwarder.update_native_path()
         held, throttled = context.moves.table.held, context.moves.throttle.slots
         rules = context.topology, self.shard_map.ownership, held, throttled
-        if any(a is not b for a, b in zip_longest(rules, self._native_slot_inputs)):
+        if any(map(is_not, rules, self._native_slot_inputs, strict=False)):
             self._native_slot_inputs = rules
             native_path.own(self.shard_map.slots_of(context.shard.id), held | throttled)
         native_path.leave_publishers(self.cross_shard.publishers.commands)
@@ -1032,12 +1032,13 @@ class Clients(Part):
     def native_policy(self) -> Policy:
         """Derive from the node's state which commands the native path may run."""
         context, replica = self._context, self._context.replica
+        stale_from_us = self._staleness.expiry_us
         return Policy(
             holds_commands=context.installing
             or not context.users.lanes_open
             or self.revocations > 0
             or self.turns.holds_commands
-            or self.now_us() >= self._staleness.expiry_us
+            or self.now_us() >= stale_from_us
             or (self.forwarder is None and self._clocks.is_ahead_of_leader)
             or (bool(context.read_refusal) and not self.is_forwarding)
             or context.roster.was_removed
@@ -1060,7 +1061,7 @@ class Clients(Part):
             has_clients=self.is_primary
             or not all(map(is_control_connection, reversed(self.sessions.values()))),
             slow_us=self.lanes.slow_clients.slow_us(),
-            held_from_us=self._staleness.expiry_us,
+            held_from_us=stale_from_us,
         )
 
     def keys_of(self, effect: list[bytes]) -> Sequence[bytes] | None:

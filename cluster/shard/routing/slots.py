@@ -7,8 +7,11 @@ A range is written `0-5460` or `42`, as in CLUSTER NODES. For ownership see shar
 """
 
 import binascii
+import operator
 import re
+from bisect import bisect_right
 from collections.abc import Container, Iterable, Sequence
+from itertools import count
 from typing import Final, cast
 
 from azimuth.cluster.az.topology import SlotRange
@@ -96,12 +99,15 @@ def bitmap_of(ranges: Iterable[tuple[int, int]]) -> int:
 
 def ranges_of(slots: Iterable[int]) -> list[SlotRange]:
     """Return the fewest ranges that cover exactly `slots`, in ascending order."""
-    given = frozenset(slots)
-    if given and (last := max(given)) - (first := min(given)) < len(given):
-        return [SlotRange(Slot(first), Slot(last))]
-    firsts = sorted([slot for slot in given if slot - 1 not in given])
-    lasts = sorted([slot for slot in given if slot + 1 not in given])
-    return [SlotRange(Slot(first), Slot(last)) for first, last in zip(firsts, lasts, strict=True)]
+    ordered = cast("list[Slot]", sorted(frozenset(slots)))
+    if ordered and ordered[-1] - ordered[0] < len(ordered):
+        return [SlotRange(ordered[0], ordered[-1])]
+    missing_before = list(map(operator.sub, ordered, count(), strict=False))  # equal within one range
+    ranges, end = [], 0
+    while (start := end) < len(ordered):
+        end = bisect_right(missing_before, missing_before[start], start)
+        ranges.append(SlotRange(ordered[start], ordered[end - 1]))
+    return ranges
 
 
 def check_coverage(ranges: Sequence[SlotRange]) -> None:
