@@ -25,6 +25,7 @@ from azimuth.cluster.sim.kernel.network import Network
 from azimuth.cluster.sim.machine.process import Ending
 from azimuth.cluster.sim.operators.choices import COMMANDS
 from azimuth.cluster.sim.operators.commands import run_move, run_upgrade
+from azimuth.cluster.sim.operators.draw import has_operators
 from azimuth.cluster.sim.operators.meetings import never_met
 from azimuth.cluster.sim.operators.platform import Directory, SimPlatform
 from azimuth.cluster.sim.operators.runner import ignore
@@ -135,6 +136,23 @@ def test_half_of_the_seeds_have_operations_and_every_command_is_drawn():
     assert {command.kind for it in runs for command in it.commands} >= {*COMMANDS}
     config = next(it for it in runs if it.commands)
     assert replay.load(replay.dump(config, "azimuth"), "file") == (config, "azimuth")
+
+
+def test_seeds_plan_every_fault_at_every_phase_and_unrelated_commands_and_an_archive():
+    runs = [draw_config(seed) for seed in filter(has_operators, range(1000))]
+    planned = {f"phase:{fault.phase}:{fault.kind}" for it in runs for fault in it.faults}
+    assert never_met(planned)["phases_and_faults"] == []
+    assert any(it.archive and it.varies_archive and "slots" in it.plot for it in runs)
+    beside_moves = {command.kind for it in runs if it.plot == "operators (slots)" for command in it.commands}
+    assert beside_moves >= {"upgrade", "replica add", "function load"}
+
+
+@pytest.mark.ci
+def test_loss_of_a_shard_is_accepted_although_a_node_is_killed_at_the_request():
+    fault = PlannedFault(0, "kill", 0.5, SECOND // 10, phase="AcceptLoss")
+    outcome = run("failover", shards=2, starts_empty=True, loses_a_shard=True, faults=(fault,))
+    assert outcome.violations == []
+    assert outcome.marks["phase:AcceptLoss:kill"] == 1 and outcome.marks["succeeded:shard accept-loss"]
 
 
 def first_error(job, sim):

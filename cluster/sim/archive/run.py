@@ -210,7 +210,8 @@ class SimArchive:
 
     def checker(self) -> RestoreChecker:
         """Return a checker that knows everything that has been committed so far."""
-        histories = {shard: self.history(shard) for shard in self._sim.shards}
+        assert self._sim.safety is not None
+        histories = {shard: self.history(shard) for shard in self._sim.safety.shards}  # also removed ones
         return RestoreChecker(histories, self.keys, self._skew_ms, self._sim.trace.marks)
 
     def history(self, shard: ShardId) -> ShardHistory:

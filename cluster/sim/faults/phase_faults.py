@@ -19,12 +19,16 @@ from azimuth.cluster.types import ShardId
 TARGET_SHARE: Final = 0.35  # of the faults in a slot move, which affect its target instead of its source
 FAILOVER_SHARE_MAX: Final = 0.4  # of the phases at which messages are duplicated
 DUPLICATES_MAX: Final = 1_500  # for one fault, because a duplicate can cause further phases
+PHASE_AFTER_HEALING: Final = "AcceptLoss"  # a run loses a shard only when its clients have ended
 
 
 def wait_for_phase(sim: SimCluster, fault: PlannedFault) -> Undo:
     """Inject `fault` when its phase is next reached, and end it after its duration."""
     rng = random.Random(f"phase fault {sim.config.seed} {fault.pick}")
     is_waiting = True
+
+    def is_too_late() -> bool:
+        return sim.faults_are_permanent and fault.phase != PHASE_AFTER_HEALING
 
     def on_reached(phase: ReachedPhase) -> None:
         nonlocal is_waiting
@@ -39,12 +43,12 @@ def wait_for_phase(sim: SimCluster, fault: PlannedFault) -> Undo:
             machine = _leader_or_member(sim, phase.target)
         else:
             machine = sim.machines.get(phase.node) if phase.node else _leader_or_member(sim, phase.shard)
-        if machine is None or machine not in sim.machines_in_order or sim.faults_are_permanent:
+        if machine is None or machine not in sim.machines_in_order or is_too_late():
             return
         sim.trace.marks[f"phase:{phase.name}:{fault.kind}"] += 1
         sim.trace.fault(f"{fault.kind} {machine.id} in the phase {phase.name}")
         undo = _ACTIONS[fault.kind](sim, machine, fault)
-        sim.world.after(fault.duration_us, lambda: None if sim.faults_are_permanent else undo())
+        sim.world.after(fault.duration_us, lambda: None if is_too_late() else undo())
 
     sim.phases.on_reached.add(on_reached)
     return nothing

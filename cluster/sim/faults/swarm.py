@@ -39,6 +39,7 @@ from azimuth.cluster.sim.machine.process import Machine
 from azimuth.cluster.sim.migration.driver import draw_migration
 from azimuth.cluster.sim.operators.draw import draw_operators, has_operators
 from azimuth.cluster.sim.operators.planned import OperatedCluster
+from azimuth.cluster.sim.operators.variations import OPERATOR_VARIATIONS
 from azimuth.cluster.types import Az
 
 AZ_NAMES = ("az-a", "az-b", "az-c", "az-d", "az-e")
@@ -51,7 +52,8 @@ KINDS = ("register", "list", "counter", "chain", "set", "transaction", "small", 
 def draw_config(seed: int) -> SimConfig:
     """Return the run configuration that `seed` generates."""
     if has_operators(seed):
-        return draw_feed(draw_operators(SimConfig(seed, native=is_native(seed))))
+        base = draw_operators(SimConfig(seed, native=is_native(seed)))
+        return draw_feed(draw_variations(base, OPERATOR_VARIATIONS))
     return draw_feed(draw_client_config(seed))
 
 

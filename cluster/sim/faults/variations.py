@@ -5,7 +5,7 @@ configuration (`swarm.draw_base_config`). A variation returns a configuration th
 """
 
 import random
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Final
 
@@ -67,9 +67,11 @@ LATE_VARIATIONS: Final[tuple[Variation, ...]] = (
 )
 
 
-def draw_variations(config: SimConfig) -> SimConfig:
-    """Return `config` with the variations that its seed enables."""
-    for variation in (*VARIATIONS, *LATE_VARIATIONS):
+def draw_variations(
+    config: SimConfig, variations: Sequence[Variation] = (*VARIATIONS, *LATE_VARIATIONS)
+) -> SimConfig:
+    """Return `config` with those of `variations` that its seed enables."""
+    for variation in variations:
         rng = random.Random(f"{variation.name} {config.seed}")
         is_rare = variation in LATE_VARIATIONS and config.reads_at_replicas  # its outage ends those reads
         if rng.random() < variation.share * (RARE_FACTOR if is_rare else 1):
