@@ -13,7 +13,7 @@ from azimuth.cluster.forwarder.handshake import LeaderFront
 from azimuth.cluster.forwarder.states import Event
 from azimuth.cluster.front.clients.close_reasons import CloseReason
 from azimuth.cluster.front.clients.work_budget import Turns
-from azimuth.cluster.front.forwarding.forwarded import Forwarded, Request, RequestKind, has_module_command
+from azimuth.cluster.front.forwarding.forwarded import Forwarded, Request, RequestKind, may_run_module_command
 from azimuth.cluster.front.lanes.lane import Blocking, PushingLane, Queued, Receiver
 from azimuth.cluster.front.settlement.protocol import Bound
 
@@ -248,10 +248,10 @@ class ForwardingLane(PushingLane):
 
     def _settle_own(self) -> None:
         """Settle the requests that the session has submitted. It can retry single reads itself, except
-        those of a module."""
+        scripts and those of a module."""
         requests = self.connection.unanswered
         are_reads = all(
-            one.kind is RequestKind.READ and not (one.blocks or has_module_command(one.raw))
+            one.kind is RequestKind.READ and not (one.blocks or may_run_module_command(one.raw))
             for one in requests
         )
         if not requests or (are_reads and len(requests) == len(self._pending) and not self.resends):

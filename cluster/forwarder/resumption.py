@@ -8,7 +8,8 @@
 5. A write that stays in doubt gets INDOUBT, because a library would repeat the whole pipeline after a close.
    A router with `--in-doubt close` disconnects the client instead, unless that client uses another shard.
 6. A module's command that was in flight when the engine crashed gets REFUSED instead of being sent again,
-   because it may crash the next engine too. The primary's report says whether there was a crash.
+   because it may crash the next engine too. So does a script, which may have called such a command. The
+   primary's report says whether an engine with modules has crashed.
 
 The temporary connection is a `ForwardingLane` too, so its own loss is settled in the same way.
 """
@@ -22,7 +23,7 @@ from azimuth.cluster.forwarder.forwarding_lane import ForwardingLane, Loss
 from azimuth.cluster.forwarder.handshake import Guest, Refusal
 from azimuth.cluster.front.clients.close_reasons import CloseReason
 from azimuth.cluster.front.commands.routes import NO_LAYOUT, ROUTES, decode_report
-from azimuth.cluster.front.forwarding.forwarded import Forwarded, Request, RequestKind, has_module_command
+from azimuth.cluster.front.forwarding.forwarded import Forwarded, Request, RequestKind, may_run_module_command
 from azimuth.cluster.front.lanes.lane import Queued, ReplyTo
 from azimuth.cluster.front.protocol.resp import OK, encode_command
 from azimuth.cluster.front.settlement.protocol import NoReply, Outcome, Query, parse_outcomes
@@ -37,7 +38,7 @@ _IN_DOUBT: Final = (
 )
 _NOT_ACCEPTED: Final = InDoubt(_IN_DOUBT.format("the client is no longer accepted there"))
 _MAY_HAVE_CRASHED: Final = ClientRefused.because(
-    "the engine crashed while this command of a module was in flight, and the command may have caused that"
+    "the engine crashed while this command was in flight, and the command may have caused that in a module"
 )
 # It begins like a node's error (front/session/pipeline_writes.py), but a router must not take it for one.
 _NO_PRIMARY: Final = "The shard has no serving primary, so the command was not executed"
@@ -61,8 +62,8 @@ class ResumptionHost(Protocol):
 
 
 def _is_suspect(request: Request) -> bool:
-    """Return whether a request has been sent, and has a command of a module."""
-    return request.since is not None and has_module_command(request.raw)
+    """Return whether a request has been sent, and may run a command of a module."""
+    return request.since is not None and may_run_module_command(request.raw)
 
 
 class _Resent(Queued):
@@ -102,7 +103,7 @@ class Resumption:
         self._answered = 0  # how many of the requests
         self._is_queried = False  # `_outcomes` is known
         self._outcomes: dict[int, Outcome] = {}  # by number
-        self._has_engine_crashed: bool | None = None  # None until a module's command needs the answer
+        self._has_engine_crashed: bool | None = None  # None until a suspect request needs the answer
         self._refused_with: ClientRefused | None = None  # the primary's, until it accepts a connection
         self._resend_failure = CloseReason.REPEATED_FAILURE  # why the temporary connection was not settled
 

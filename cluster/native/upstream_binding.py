@@ -7,7 +7,7 @@ their ids, and connections by their index.
 import hashlib
 from collections.abc import Mapping, Sequence
 
-from azimuth.cluster.front.forwarding.forwarded import Request, RequestKind, has_module_command
+from azimuth.cluster.front.forwarding.forwarded import Request, RequestKind, may_run_module_command
 from azimuth.cluster.front.native.admission import OpeningTarget
 from azimuth.cluster.front.native.core import (
     BatchHandoff,
@@ -281,7 +281,7 @@ class UpstreamBinding(Guarded):
         if not replies or any(one.is_done for one in replies):
             return False
         commands = upstream.lane.gathered.commands
-        return not lib.forward_may_repeat(upstream) or has_module_command(contents(commands))
+        return not lib.forward_may_repeat(upstream) or may_run_module_command(contents(commands))
 
     @locked
     def has_client_ended(self, number: int) -> bool:

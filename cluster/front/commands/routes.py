@@ -86,7 +86,7 @@ class NodeReport(NamedTuple):
     login_lease_us: int = 0
     awaits_slots: bool = False  # its layout gives its shard slots that it does not serve yet
     cursor_mark: int = 0  # of its engine (front/commands/cursors.py)
-    crash_term: int = 0  # the last term in which its shard's primary lost its engine
+    crash_term: int = 0  # the last term in which its shard's primary lost its engine; 0 without modules
 
 
 def layout_of(shard_map: ShardMap) -> Layout:

@@ -47,12 +47,15 @@ class Request:
     is_watched: bool = False  # a transaction under WATCH, of any kind; it is never sent on another connection
 
 
-def has_module_command(raw: bytes) -> bool:
-    """Return whether one of the encoded commands `raw` belongs to a module. Those have a dot in the name."""
+def may_run_module_command(raw: bytes) -> bool:
+    """Return whether one of the encoded commands `raw` belongs to a module, or is a script, which can call
+    such a command. The commands of modules have a dot in the name."""
     reader = hiredis.Reader()
     reader.feed(raw)
-    names = (args[0].lower() for args in iter(reader.gets, False))
-    return any(b"." in name and not name.startswith(b"azimuth.") for name in names)
+    names = (args[0].lower().decode("latin-1") for args in iter(reader.gets, False))
+    return any(
+        it in command_sets.ALL_SCRIPTS or ("." in it and not it.startswith("azimuth.")) for it in names
+    )
 
 
 def is_data_command(spec: CommandSpec) -> bool:

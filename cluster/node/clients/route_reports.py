@@ -30,6 +30,7 @@ class RouteReports:
         context = self._context
         layout = context.shard_map.cached("layout", lambda: layout_of(context.shard_map))
         real_zone = context.settings.real_zone
+        has_modules = any("." in spec.name for spec in table.added_specs)
         return NodeReport(
             cluster_id=context.topology.cluster_id,
             is_plain=not context.cluster_enabled,
@@ -55,7 +56,7 @@ class RouteReports:
             zones=() if real_zone else sorted({node.az for node in context.topology.nodes}),
             awaits_slots=context.awaits_slots(),
             cursor_mark=cursor_mark,
-            crash_term=context.shard_map.health.crash_term,
+            crash_term=context.shard_map.health.crash_term if has_modules else 0,
             serves_reads=serves_reads,
             reads_several_slots=serves_in_c,
         )
