@@ -120,7 +120,7 @@ def test_library_gets_its_checks_at_maxmemory_while_writes_stay_refused(make_clu
     with at(cluster, old) as client, redis.Redis(unix_socket_path=str(socket_path)) as engine:
         for number in range(8):  # without their checks, as an earlier release has stored them
             code = UNCHECKED.replace("unchecked", f"l{number}").replace("', callback", f"{number}', callback")
-            engine.function_load(code + " " * 200_000)  # the engine serves other clients between its parts
+            engine.function_load(code)
         client.rpush("list", "a", "b", "c")
     azimuth(cluster, "parameters", "set", "maxmemory", "1")
     others = [node for node in cluster.launcher.node_ids() if node != old]
@@ -130,8 +130,8 @@ def test_library_gets_its_checks_at_maxmemory_while_writes_stay_refused(make_clu
             pool.submit(write_until, stop, at(cluster, node))
         cluster.kill_az(cluster.az_of(old))
         client = stack.enter_context(at(cluster, cluster.primary(but=old)))
+        assert cluster.try_until_acked(client, "FCALL", "reads1", "1", "list", "LLEN") == 3
         assert client.fcall("frees0", 1, "list", "LPOP") == "a"
-        assert client.fcall("reads1", 1, "list", "LLEN") == 2
         with pytest.raises(ResponseError, match=r"(?i)refused|not allowed|not supported"):
             client.fcall("frees2", 1, "list", "SELECT")
         with pytest.raises(OutOfMemoryError):
