@@ -48,8 +48,8 @@ MUTANTS = (
     Mutant(
         why="streams are compared by digest, which omits their consumer groups",
         file=COMPARE,
-        old="strings, batches = more[0][1] if more else [], list[_Batch]()",
-        new="strings, batches, by_content = more[0][1] if more else [], [], []",
+        old="if kind is not STREAM:",
+        new="if True:",
         test=f"{TESTS}::test_a_difference_is_found_and_named",
     ),
     Mutant(

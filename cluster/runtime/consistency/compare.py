@@ -4,8 +4,8 @@ No I/O happens here: `Members` runs the commands, and value_types/ has the rules
 
 Small keys are first compared in batches by the engine's digest. A digest also depends on a value's encoding
 and on the member's clock, so a different digest proves nothing. Such keys, large keys and streams (whose
-digest omits consumer groups) are compared by content, one window at a time. Only a window that differs twice
-in a row is a mismatch.
+digest omits consumer groups) are compared by content, one window at a time. Small keys share the reads of
+their windows. Only a window that differs twice in a row is a mismatch.
 
 The engine's digest does not see JSON documents, filters and sketches, so a batch also reads those. A check on
 demand also reads expiry times, and reads strings instead of digesting them. The background check does
@@ -20,6 +20,7 @@ import asyncio
 import re
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from dataclasses import asdict, dataclass
+from itertools import batched, islice
 from typing import Final, NamedTuple, Protocol
 
 from azimuth.cluster.errors import clipped
@@ -31,13 +32,14 @@ from azimuth.cluster.value_types.comparison import (
     Read,
     Replies,
     Scope,
+    Steps,
     WholeRead,
     Window,
     is_expiring,
     next_step,
     without_compression,
 )
-from azimuth.cluster.value_types.table import HASH, STREAM, STRING, compare_value, value_type
+from azimuth.cluster.value_types.table import HASH, STREAM, STRING, ValueType, compare_value, value_type
 
 VERBATIM_BYTES_MAX: Final = 64  # longer strings in `Readings` are replaced by their hash
 BATCH_KEYS: Final = 200
@@ -51,7 +53,7 @@ KEYSPACE: Final = (b"INFO", b"keyspace")
 _NO_FIELD_EXPIRES: Final = re.compile(rb",(?:keys_with_volatile_items|subexpiry)=0\b")  # Valkey, Redis
 # The values of `Mismatch.what` that are about a definition instead of a key.
 INDEX, ALIAS, DICTIONARY, LIBRARY = "index", "alias", "dictionary", "function library"
-_Batch = tuple[list[bytes], bool]  # small keys, and whether they are read with MGET
+_Batch = tuple[list[bytes], ValueType | None]  # small keys, with their type if that is STRING or STREAM
 
 
 class Place(NamedTuple):
@@ -213,10 +215,11 @@ class Comparison:
         to compare by content."""
         scan = (b"SCAN", cursor, b"COUNT", b"%d" % self._batch_keys)
         typed = [(*scan, b"TYPE", kind.name) for kind in (STREAM, STRING)[: 1 + self._reads_strings]]
-        (cursor, keys), (_, by_content), *more = await self._members.read_primary(database, [scan, *typed])
-        strings, batches = more[0][1] if more else [], list[_Batch]()
-        others = [] if strings == keys else sorted(set(keys).difference(strings, by_content))
-        for names, are_strings in ((strings, True), (others, False)):
+        (cursor, keys), (_, streams), *more = await self._members.read_primary(database, [scan, *typed])
+        strings, batches, by_content = more[0][1] if more else [], list[_Batch](), list[bytes]()
+        others = [] if strings == keys else sorted(set(keys).difference(strings, streams))
+        for names, kind in ((strings, STRING), (streams, STREAM), (others, None)):
+            are_strings = kind is STRING
             sizes = await self._read_each(database, b"STRLEN" if are_strings else b"MEMORY USAGE", names)
             free_bytes, bytes_max = 0, BATCH_BYTES * (MGET_SPEEDUP if are_strings else 1)
             for key, size in zip(names, sizes, strict=True):
@@ -225,7 +228,7 @@ class Comparison:
                 elif (free_bytes := free_bytes - size - len(key)) > 0:
                     batches[-1][0].append(key)
                 else:
-                    batches.append(([key], are_strings))
+                    batches.append(([key], kind))
                     free_bytes = bytes_max - size - len(key)
         return cursor, batches, by_content
 
@@ -240,10 +243,13 @@ class Comparison:
                 # Comparing by content may take so long that the sizes in the next page would be outdated.
                 reads_ahead = self._on_demand and cursor != b"0" and not by_content
                 ahead = asyncio.create_task(self._read_page(database, cursor)) if reads_ahead else None
-                for batch, are_strings in batches:
-                    suspects = await self._suspects_in(database, batch, are_strings)
+                for batch, kind in batches:
+                    suspects = batch
+                    if kind is not STREAM:
+                        suspects = sorted(await self._suspects_in(database, batch, kind is STRING))
+                    suspects = await self._suspects_by_content(database, suspects)
                     self._on_compared(len(batch) - len(suspects), None)
-                    by_content += sorted(suspects)
+                    by_content += suspects
                 for key in by_content:
                     mismatch = await self.compare_key(database, key)
                     differing.update(() if mismatch is None else mismatch.replicas)
@@ -282,6 +288,26 @@ class Comparison:
                     suspects.add(words[1])
         return suspects and suspects.intersection(keys)
 
+    async def _suspects_by_content(self, database: int, keys: list[bytes]) -> list[bytes]:
+        """Compare the windows of the small `keys`, with one read for a step of many keys. Return the keys
+        with a window that differs."""
+        suspects: list[bytes] = []
+        for some in batched(keys, BATCH_KEYS, strict=False):
+            walks = {key: self._steps(key) for key in some}
+            steps = {key: next_step(walk) for key, walk in walks.items()}
+            while any(steps.values()):
+                if reads := {key: step.commands for key, step in steps.items() if isinstance(step, Read)}:
+                    commands = [words for each in reads.values() for words in each]
+                    replies = iter(await self._members.read_primary(database, commands))
+                    for key, each in reads.items():
+                        steps[key] = next_step(walks[key], list(islice(replies, len(each))))
+                    continue
+                windows = {key: step for key, step in steps.items() if isinstance(step, Window)}
+                differing = await self._compare_windows(database, windows)
+                suspects += differing
+                steps = {key: next_step(walks[key]) for key in windows if key not in differing}
+        return suspects
+
     async def _field_expiry_commands(self, database: int, keys: list[bytes]) -> list[Command]:
         """Return the commands that read the expiry times of the hash fields in `keys`, which digests omit."""
         kinds = await self._read_each(database, b"TYPE", keys)
@@ -306,41 +332,54 @@ class Comparison:
         """Compare the whole value of `key` between primary and replicas. Return the first difference, or None
         if there is none."""
         async for window in self._windows(database, key):
-            what, replicas = await self._compare_window(database, key, window)
-            if replicas:
+            if first := await self._compare_windows(database, {key: window}):
                 await self._members.wait_before_recheck()
-                what, again = await self._compare_window(database, key, window)
-                if confirmed := replicas & again:
+                what, again = (await self._compare_windows(database, {key: window})).get(key, ("", set()))
+                if confirmed := first[key][1] & again:
                     return Mismatch(database, key, self._members.primary, tuple(sorted(confirmed)), what)
         return None
 
-    async def _compare_window(self, database: int, key: bytes, window: Window) -> tuple[str, set[NodeId]]:
-        """Compare one chunk (`window`) of a key's value between primary and replicas.
+    async def _compare_windows(
+        self, database: int, windows: Mapping[bytes, Window]
+    ) -> dict[bytes, tuple[str, set[NodeId]]]:
+        """Compare one window of each key between primary and replicas, and the key's type and expiry time.
 
-        The key's type and expiry time are compared too. Returns a label for the difference, such as "type",
-        and the set of mismatching replicas.
+        Returns the keys that differ, each with a label for the difference, such as "type", and the set of
+        mismatching replicas.
         """
-        head: list[Command] = [(b"TIME",), (b"TYPE", key), (b"PEXPIRETIME", key)]
-        found = await self._members.read_all(database, [*head, *window.commands])
-        clock, kind, expiry_ms, *ours = found.primary
-        what, replicas = window.what, set()
-        for replica, (their_clock, their_kind, their_expiry_ms, *theirs) in found.replicas.items():
-            now_ms = max(_ms(clock), _ms(their_clock))
-            if is_expiring(now_ms, expiry_ms, their_expiry_ms):
-                continue
-            if kind != their_kind:
-                what = "value" if b"none" in (kind, their_kind) else "type"
-            elif expiry_ms != their_expiry_ms:
-                what = "expiry time"
-            elif not window.differs(ours, theirs, now_ms):
-                continue
-            replicas.add(replica)
-        return what, replicas
+        commands: list[Command] = []
+        spans: dict[bytes, slice] = {}
+        for key, window in windows.items():
+            start = len(commands)
+            commands += [(b"TIME",), (b"TYPE", key), (b"PEXPIRETIME", key), *window.commands]
+            spans[key] = slice(start, len(commands))
+        found = await self._members.read_all(database, commands)
+        differing = {}
+        for key, window in windows.items():
+            clock, kind, expiry_ms, *ours = found.primary[spans[key]]
+            what, replicas = window.what, set()
+            for replica, replies in found.replicas.items():
+                their_clock, their_kind, their_expiry_ms, *theirs = replies[spans[key]]
+                now_ms = max(_ms(clock), _ms(their_clock))
+                if is_expiring(now_ms, expiry_ms, their_expiry_ms):
+                    continue
+                if kind != their_kind:
+                    what = "value" if b"none" in (kind, their_kind) else "type"
+                elif expiry_ms != their_expiry_ms:
+                    what = "expiry time"
+                elif not window.differs(ours, theirs, now_ms):
+                    continue
+                replicas.add(replica)
+            if replicas:
+                differing[key] = what, replicas
+        return differing
+
+    def _steps(self, key: bytes) -> Steps:
+        return compare_value(key, Scope(BATCH_BYTES, self._members.has_field_expiry, is_replica=True))
 
     async def _windows(self, database: int, key: bytes) -> AsyncIterator[Window]:
         """Yield the windows that compare the value of `key`. The primary's copy determines them."""
-        steps = compare_value(key, Scope(BATCH_BYTES, self._members.has_field_expiry, is_replica=True))
-        replies = None
+        steps, replies = self._steps(key), None
         while (step := next_step(steps, replies)) is not None:
             replies = None
             if isinstance(step, Read):

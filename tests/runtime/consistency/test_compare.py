@@ -146,6 +146,31 @@ def test_members_get_a_few_commands_for_many_small_keys_without_expiry(engines, 
     }
 
 
+@pytest.mark.parametrize(
+    ("both", "replica_only", "difference", "what"),
+    [
+        (
+            "XADD {0} 1-1 f {0}; XGROUP CREATE {0} g 0",
+            "",
+            "XGROUP SETID k7 g 1-1",
+            "last id or consumer group",
+        ),
+        ("PFADD {0} {0}", "PFCOUNT {0}", "PFADD k7 other", "value"),
+    ],
+    ids=["streams", "other digests"],
+)
+def test_small_keys_share_the_reads_of_their_content(
+    engines, monkeypatch, both, replica_only, difference, what
+):
+    monkeypatch.setattr(compare, "BATCH_BYTES", 1 << 20)
+    ours, theirs = (";".join(it.format(f"k{number}") for number in range(100)) for it in (both, replica_only))
+    engines.fill(ours, f"{ours}; {theirs}; {difference}")
+    reads, read_all = [], engines.read_all
+    monkeypatch.setattr(engines, "read_all", lambda *args: reads.append(args) or read_all(*args))
+    assert engines.mismatches() == {(0, "k7"): what}
+    assert len(reads) < 30
+
+
 def test_string_that_becomes_another_type_after_the_scan_is_still_compared(engines, monkeypatch):
     engines.fill("SET k v", "SET k v")
     read_all = engines.read_all
