@@ -28,10 +28,11 @@ class ShardMemory:
         self.on_fragmentation_reported = Subscribers[[]]()
 
     def report(self, size: int) -> None:
-        """Set this node's automatic `maxmemory` to `size` bytes. Send it to all members of the shard now,
-        because periodic gossip reaches only random peers."""
-        self.own_bytes = size
-        self.on_own_changed.notify()
+        """Set this node's automatic `maxmemory` to `size` bytes. Send a change to all members of the shard
+        now, and repeat a limit from fragmentation. The health probes repair the loss of a message."""
+        if size != self.own_bytes or self.own_fragmented_bytes is not None:
+            self.own_bytes = size
+            self.on_own_changed.notify()
 
     def report_fragmentation(self, size: int | None) -> None:
         """Set how many bytes of data this node's fragmented heap can hold, and send a change to all members

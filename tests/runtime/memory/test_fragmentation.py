@@ -71,3 +71,13 @@ def test_report_has_a_second_number_only_while_the_heap_is_fragmented() -> None:
         receiver.on_gossip("a", report)
         assert receiver.smallest_reported(["a"]) == (1000, "a")
         assert receiver.most_fragmented(["a"]) == (size and (size, "a"))
+
+
+def test_unchanged_limit_is_sent_again_only_while_the_heap_is_fragmented():
+    memory, sent = ShardMemory(), []
+    memory.on_own_changed.add(lambda: sent.append(memory.for_gossip()))
+    for size in (1000, 1000, 900):
+        memory.report(size)
+    memory.report_fragmentation(500)
+    memory.report(900)
+    assert sent == [b"1000", b"900", b"900 500", b"900 500"]
