@@ -42,6 +42,8 @@ SHARD_UNITS_MAX: Final = 10
 # The work between two rests. The target still executes pieces at the beginning of a rest, so a short rest
 # would not help clients that share its processors.
 WORK_PERIOD_US: Final = 250_000
+WRITES_PER_COPY: Final = 2  # clients that write more while one key is copied outrun the copy
+LEAD_MAX: Final = 2_000  # older excess writes are forgotten
 RESAMPLED_BYTES: Final = 4 << 10  # a larger key is measured again, since its first elements may be untypical
 SAMPLES: Final = 1_000
 READ_FIELDS_MAX: Final = 100  # in one read
@@ -97,6 +99,7 @@ class Copier:
         self.engine, self.target, self.slots = engine, target, slots
         self.writes = Writes(host, slots)
         self.shard_units = 1  # how many times the shard has `SHARD_KEYS_UNIT` keys, within limits
+        self.is_outrun = False  # the scan is copying a batch, and clients have written much faster than that
         self.largest_bytes = 0  # of any key at any of its copies
         self.large: Sizes = {}  # to be read from the next snapshot
         self.rebuilt: dict[bytes, WindowLimit] = {}  # built by commands, and not compared since
@@ -106,6 +109,9 @@ class Copier:
         self._limited_share = 1.0  # of the scanned keys; the rate limit does not apply to new ones
         self._kept_up_us = host.now_us()  # when `_keep_up` has last returned
         self._backlog_credit_us = 0  # negative if it had taken more than its share of the time then
+        self._clients_lead = (
+            0  # their writes during the scan's batches, beyond `WRITES_PER_COPY` for each key
+        )
         self._pace, self._rested_us = Pace(engine), host.now_us()
         self._standing = b"IDLETIME"
         self._snapshot: KeySnapshot | None = None
@@ -187,7 +193,10 @@ class Copier:
             unfollowed = (
                 {key: size for key, size in batch.items() if key not in followed} if followed else batch
             )
+            self.is_outrun, effects = self._clients_lead > 0, self.writes.committed_effects
             yield from self._copy_batch(unfollowed, follows=False)
+            lead = self.writes.committed_effects - effects - WRITES_PER_COPY * len(batch)
+            self.is_outrun, self._clients_lead = False, max(0, min(self._clients_lead + lead, LEAD_MAX))
             yield from self._count(sum(batch.values()) - sum(map(batch.__getitem__, batch.keys() & large)))
 
     def end_step(self, *, copies_backlog: bool = True) -> Steps:

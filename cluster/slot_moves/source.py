@@ -46,7 +46,7 @@ SHORT_ROUND_US: Final = 30_000  # after such a round, the pause begins
 SHORT_ROUND_COMMANDS: Final = 20  # likewise
 SLACK_COMMANDS: Final = 2_000  # added to the limit for the backlog, for as long as the rounds get shorter
 THROTTLE_SILENCE_US: Final = 2_000_000  # slower clients do not help a target that is silent for so long
-LAG_BYTES: Final = 32 << 20  # with more unprocessed log for the moving slots, their writers are throttled
+LAG_BYTES: Final = 32 << 20  # with a larger backlog, the writers of the moving slots are throttled
 
 
 class Phase(Enum):
@@ -202,6 +202,8 @@ class Export:
         writes, target = copy.writes, self._target
         is_behind = writes.dirty_count > 2 * DIRTY_KEYS_MAX * copy.shard_units
         is_behind |= writes.unparsed_bytes > LAG_BYTES
+        # The engine sends only 64 kB to a connection in each of its turns, so large writes starve the copy.
+        is_behind |= copy.is_outrun and writes.dirty_bytes > LAG_BYTES
         if self._written_max is not None:
             is_behind |= (
                 target.written + 2 * (writes.dirty_count + writes.unparsed_effects) > self._written_max

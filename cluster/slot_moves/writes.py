@@ -70,6 +70,7 @@ class Writes:
         self._host, self._slots = host, slots
         # The recently parsed bytes, and the number and bytes of their effects on the moving slots
         self._sample_bytes, self._moving_effects, self._moving_bytes = 1, 0, 0
+        self._parsed_effects = 0  # on the moving slots
         self._log = host.read_log()
         self.offset = self._log.offset
         self._unparsed = bytearray()
@@ -85,6 +86,16 @@ class Writes:
     def dirty_count(self) -> int:
         """The number of dirty keys and fields."""
         return len(self.dirty) + sum(map(len, self.dirty_fields.values()))
+
+    @property
+    def dirty_bytes(self) -> int:
+        """An estimate of the size of the dirty keys and fields, from that of the recent effects."""
+        return self.dirty_count * self._moving_bytes // max(1, self._moving_effects)
+
+    @property
+    def committed_effects(self) -> int:
+        """An estimate of all committed effects on the moving slots since the move began."""
+        return self._parsed_effects + self.unparsed_effects
 
     @property
     def unparsed_effects(self) -> int:
@@ -123,9 +134,11 @@ class Writes:
         self._sample_bytes += len(effects)
         commands = list(commands_in(effects, 0, reader=self._reader))
         simple, others = split_effects(commands, self._slots, self._host.has_first_key_only, self.followed)
+        sampled = self._moving_effects
         self._on_simple_effects(simple)
         for effect in others:
             self._on_effect(effect[0].upper(), effect)
+        self._parsed_effects += self._moving_effects - sampled
         self._work_bytes += SMALL_EFFECT_BYTES * len(commands) + len(effects) // LARGE_EFFECTS_FACTOR
         if self._work_bytes >= PARSE_BYTES:
             self._work_bytes = 0

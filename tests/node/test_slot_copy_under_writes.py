@@ -209,6 +209,28 @@ def test_low_rate_limit_does_not_throttle_writers(is_large, monkeypatch):
     assert len(world.primary(SECOND_SHARD).engine.keys()) > 180
 
 
+@pytest.mark.parametrize(("writes_per_copy", "is_throttled"), [(2, True), (1_000, False)])
+def test_writers_that_outrun_the_first_copy_of_many_bytes_are_throttled(
+    writes_per_copy, is_throttled, monkeypatch
+):
+    monkeypatch.setattr(copier, "WRITES_PER_COPY", writes_per_copy)
+    monkeypatch.setattr(source, "LAG_BYTES", 1_500)
+    monkeypatch.setattr(requests, "PIECE_COMMANDS", 2)
+    world, numbers = with_shards(), count()
+    moves, client = world.primary(FIRST).node.moves, world.client(world.primary(FIRST))
+    set_keys(client, range(300))
+    export, was_throttled = moves.start({key_slot(b"b")}, SECOND_SHARD), False
+    while export.phase in (Phase.OFFER, Phase.COPY) and not was_throttled:
+        client.replies.clear()
+        for _ in range(20):
+            client.send("SET", f"{{b}}{next(numbers) % 300}", 1)
+        world.run_until(lambda: len(client.replies) == 20 or moves.throttle.slots)
+        was_throttled = export.phase is Phase.COPY and bool(moves.throttle.slots)
+    assert was_throttled == is_throttled
+    world.run_until(lambda: moves.export is None, 30 * SECOND)
+    assert not export.left and not moves.throttle.slots
+
+
 def test_move_ends_although_pipelines_write_faster_than_it_copies(monkeypatch):
     for module in (copier, source):
         monkeypatch.setattr(module, "DIRTY_KEYS_MAX", 100)
