@@ -4,6 +4,7 @@ complete."""
 import random
 import re
 from collections.abc import Iterator
+from dataclasses import replace
 
 import hiredis
 import pytest
@@ -459,3 +460,8 @@ def test_plain_cluster_allows_keys_of_different_slots(valkey: StockEngine) -> No
 def test_replicas_answer_no_read_that_shows_the_order_of_a_hash_table(table: CommandTable) -> None:
     reads = [b"SORT_RO k ALPHA", b"SMEMBERS k", b"HKEYS k", b"SSCAN k 0", b"ZSCAN k 0", b"SCARD k"]
     assert [read for read in reads if may_read_at_replicas(table.lookup(read.split()))] == [b"SCARD k"]
+
+
+def test_replicas_answer_no_read_of_a_module(table: CommandTable) -> None:
+    read = table.lookup([b"GET", b"k"])
+    assert may_read_at_replicas(read) and not may_read_at_replicas(replace(read, name="json.get"))
