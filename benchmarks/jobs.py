@@ -220,6 +220,14 @@ def move_slots(name: str, slots: str, stock: str, bench: Bench) -> None:
         bench.azimuth("shard", "add")
         launcher.reload()
 
+    def are_primaries_spread() -> bool:
+        with launcher.admin() as admin:
+            primaries = primaries_by_shard(admin.statuses(launcher.node_ids(), 10).values())
+        return len({primary.az for primary in primaries.values()}) == 2
+
+    # Otherwise the planned failover that spreads them would be counted.
+    Waiter(TIMEOUT_S, poll_s=1, clock=time).until(are_primaries_spread, "primaries in two zones")
+
     def has_leftovers() -> bool:
         with launcher.admin() as admin:
             return any(
