@@ -154,11 +154,13 @@ class FeedChecker:
         return copies
 
     def may_be_gone(self, token: Token) -> bool:
-        """Return whether a member has compacted, or a bulk load has replaced, any log after `token`."""
+        """Return whether a member's log begins after `token`, or a bulk load has replaced the data since."""
         for shard, seen in self._logs.items():
             part = token.shards.get(shard)
             index = 0 if part is None else (part.expiries_from or part.position).point.index
-            if shard in self._sim.removed or max((seen.compacted, *seen.loads)) > index:
+            if shard in self._sim.removed:
+                return True
+            if max((self._sim.safety.compacted_index(shard), *seen.loads)) > index:
                 return True
         return False
 
