@@ -64,6 +64,7 @@ class ChangeAuthority:
         # The newest answered request to each shard, and the version of the users in the answer
         self._answers: dict[ShardId, tuple[int, int]] = {}
         self.on_answer = Subscribers[[ShardId, Confirmation]]()
+        self.on_request = Subscribers[[NodeId, Confirmation]]()
         self._users_age_us = users_age_us  # see staleness.py
         settings.commit_observers.append(self.on_progress)
 
@@ -155,7 +156,7 @@ class ChangeAuthority:
         if primary == self._context.node_id:
             self._on_request(primary, number)
         elif primary is not None:
-            self._send(primary, Confirmation(False, number).encode())
+            self._send(primary, Confirmation(False, number, users_age_us=self._users_age_us()).encode())
 
     def on_message(self, sender: NodeId, data: bytes) -> None:
         """Handle a peer's request for a confirmation, or its answer."""
@@ -165,6 +166,7 @@ class ChangeAuthority:
             self._context.log.warning("confirmation_not_understood", peer=sender, reason=str(error))
             return
         if not message.is_answer:
+            self.on_request.notify(sender, message)
             self._on_request(sender, message.number)
         elif (node := self._context.topology.find(sender)) is not None:
             self._on_answer(node.shard, message)

@@ -10,7 +10,7 @@ class Confirmation(NamedTuple):
 
     is_answer: bool
     number: int  # the time of the request, on the clock of its sender
-    # Only in an answer:
+    # A request has only `users_age_us` of these, for the users of its sender:
     access_version: int = 0  # of the primary's users
     commit_index: int = 0
     users_age_us: int = 0  # since those users were last confirmed (staleness.py)

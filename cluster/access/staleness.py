@@ -7,7 +7,8 @@ delayed message, nor a paused process, nor a lagging log extends the limit.
 1. A replica's data are stale when its leader's last confirmation is older than the limit. A primary needs
    none, because its replies pass the reply gate.
 2. The users are confirmed by the leader of the first shard, which commits their changes. The leaders of the
-   other shards ask it, and their own answers state the age of that confirmation.
+   other shards ask it, and their own answers state the age of that confirmation. A stale replica asks it too,
+   so that a leader which alone is cut off from it can hand over (node/balancing.py).
 3. The leaders of most shards together also confirm the users, so that the loss of the first shard stops no
    other. A revocation is therefore in force everywhere only when most shards have had it for the whole limit
    (operations.py).
@@ -29,7 +30,7 @@ from azimuth.cluster.node.context import NodeContext
 from azimuth.cluster.node.parameters import Parameters
 from azimuth.cluster.node.part import Part
 from azimuth.cluster.shard.replica_host import Serving
-from azimuth.cluster.types import ShardId
+from azimuth.cluster.types import NodeId, ShardId
 
 NEVER_US: Final = 1 << 62
 ELECTIONS_PER_LIMIT: Final = 5  # so that no failover reaches the limit, whatever the election timeout
@@ -68,7 +69,9 @@ class Staleness(Part):
         self._unapplied: list[tuple[ShardId, Confirmation]] = []
         self._reported = False, False  # the staleness of the data and of the users
         self._is_logged = False
+        self._members_us: dict[NodeId, int] = {}  # roughly when the members' users were last confirmed
         authority.on_answer.add(self._on_answer)
+        authority.on_request.add(self._on_request)
 
     # -- the state -------------------------------------------------------------------------------------------
 
@@ -108,8 +111,12 @@ class Staleness(Part):
         return self._context.shard.id == self._context.topology.shards[0].id
 
     def users_age_us(self) -> int:
-        """Return for how long the users of this leader have not been confirmed."""
+        """Return for how long the users of this node have not been confirmed."""
         return 0 if self._is_in_first_shard else self._context.host.now_us() - self._users_us
+
+    def has_current_users(self, member: NodeId) -> bool:
+        """Return whether `member` has reported users that stay current for half of the limit."""
+        return self._context.host.now_us() < self._members_us.get(member, -NEVER_US) + self.limit_us // 2
 
     def prepare_for_logins(self, since_us: int) -> list[ShardId]:
         """Take the next step in announcing logins, as the first shard's leader, and return the shards that
@@ -158,14 +165,20 @@ class Staleness(Part):
                 self._authority.request(shard)
 
     def _shards_to_ask(self, now_us: int) -> list[ShardId]:
-        """Return the own shard and, for a leader, the first one. If the first shard has left a request
-        unanswered, return all shards."""
+        """Return the own shard and, for a leader or a stale replica, the first one. If the first shard has
+        left a leader's request unanswered, return all shards."""
         context = self._context
-        if self._is_in_first_shard or self._authority.is_always_open or not context.raft.is_leader:
+        if self._is_in_first_shard or self._authority.is_always_open:
             return [context.shard.id]
         shards = [shard.id for shard in context.topology.shards]
+        if not context.raft.is_leader:
+            return [context.shard.id, shards[0]] if self.has_stale_users else [context.shard.id]
         is_overdue = now_us - self._users_us > 3 * self.limit_us // (2 * REQUESTS_PER_LIMIT)
         return shards if is_overdue else [context.shard.id, shards[0]]
+
+    def _on_request(self, sender: NodeId, request: Confirmation) -> None:
+        if request.users_age_us and any(node.id == sender for node in self._context.shard.nodes):
+            self._members_us[sender] = self._context.host.now_us() - request.users_age_us
 
     def _on_answer(self, shard: ShardId, answer: Confirmation) -> None:
         self._last_answers[shard] = answer

@@ -7,6 +7,9 @@ oscillate, and balancing does not undo an operator's draining of a zone. A node 
 waits twice as long each time.
 
 A primary outside the preferred region follows the rules of preferred_region.py instead.
+
+A primary whose users are stale serves nobody (access/staleness.py). So it hands over to a member that still
+reaches the first shard, if there is one.
 """
 
 import random
@@ -14,6 +17,7 @@ from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
 
+from azimuth.cluster.access.staleness import REQUESTS_PER_LIMIT, Staleness
 from azimuth.cluster.az.balance import better_place
 from azimuth.cluster.node.backoff import Backoff
 from azimuth.cluster.node.context import NodeContext
@@ -33,6 +37,7 @@ class Balancing(Part):
         rng: random.Random,
         transfer: Callable[[NodeId, str], object],
         settings: Callable[[], Values],
+        staleness: Staleness,
     ) -> None:
         self._context = context
         self._health = health
@@ -41,12 +46,15 @@ class Balancing(Part):
         self._transfer = transfer
         self._settled_term: Term | None = None  # the term in which balancing is finished
         self._healthy_since_us = 0
+        self._staleness = staleness
+        self._stale_since_us = 0  # when this node last was no primary with stale users
         self._preferred_region = PreferredRegion(context, health, transfer, settings)
 
     def on_slow_tick(self, now_us: int) -> None:
         """Transfer leadership if that spreads the cluster's primaries more evenly over the zones. The shard
         must have been healthy for some time first. Called twice a second."""
         self._preferred_region.poll(now_us)
+        self._hand_over_if_stale(now_us)
         context, after_us = self._context, self._context.settings.primaries_return_after_us
         term = context.served_term()
         if term is None or not after_us or self._preferred_region.is_outside or not self._is_healthy():
@@ -77,6 +85,16 @@ class Balancing(Part):
             self._backoff.on_attempt(now_us)
             with suppress(ValueError):  # retried after the backoff
                 self._transfer(to, "zone_balance")
+
+    def _hand_over_if_stale(self, now_us: int) -> None:
+        staleness = self._staleness
+        if not (staleness.has_stale_users and self._context.served_term()):
+            self._stale_since_us = now_us
+        elif now_us - self._stale_since_us >= staleness.limit_us // REQUESTS_PER_LIMIT:
+            for to in filter(staleness.has_current_users, self._preferred_region.successors()):
+                with suppress(ValueError):  # retried on the next call
+                    self._transfer(to, "stale_users")
+                    return
 
     def _is_healthy(self) -> bool:
         """Return whether every member of this shard is responsive and online, and no other one is slow."""

@@ -189,6 +189,26 @@ def test_cut_off_shard_stops_serving_a_deleted_user(shards):
     assert outcome(app, f"INCR {key}") == 1 and formers[0].closed
 
 
+def test_primary_that_alone_cannot_reach_the_first_shard_hands_over():
+    world = started(shards=2, users=("app",))
+    key, primary = key_of(world, "0002"), world.primary("0002")
+    world.cut |= {frozenset((primary.id, name)) for name in world.members if name.startswith("0001")}
+    world.run(LIMIT_US + 5 * SECOND)
+    assert world.primary("0002") is not primary
+    connected(world, world.primary("0002"), "AUTH app any", f"SET {key} v")
+
+
+@pytest.mark.parametrize(
+    "fault", [lambda world: stop(world, "0001"), lambda world: cut_off_shard(world, "0002")]
+)
+def test_shard_without_the_first_one_keeps_its_primary(fault):
+    world = started(shards=2, users=("app",))
+    term = world.primary("0002").node.raft.term
+    fault(world)
+    world.run(3 * LIMIT_US)
+    assert world.primary("0002").node.raft.term == term
+
+
 def test_restart_gives_a_cut_off_shard_no_further_time():
     world = started(shards=2, users=("app", "former"))
     cut_off_shard(world, "0002")

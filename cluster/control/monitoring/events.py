@@ -33,6 +33,7 @@ _FAILOVER_REASONS: Final = {
     "slow_links": "the primary's links are too slow",
     "cannot_accept": "the primary cannot accept connections",
     "clock_skew": "the primary's clock disagrees with those of the other members",
+    "stale_users": "the primary cannot confirm its users with the first shard",
     "no_snapshot": "the primary has no snapshot for a member that needs one",
     "new_copy": "the primary cannot finish the switch to a new copy of its source",
 }
