@@ -61,7 +61,7 @@ class FeedChecker:
 
     def __init__(self, sim: SimCluster) -> None:
         assert sim.safety is not None
-        self._sim, self._logs = sim, sim.safety.shards
+        self._sim, self._safety, self._logs = sim, sim.safety, sim.safety.shards
         self._writes: defaultdict[Slot, list[tuple[int, _Write]]] = defaultdict(list)  # with their epochs
         self._read: dict[ShardId, tuple[int, SlotRecord, int]] = {}  # entries, and the state after them
 
@@ -160,7 +160,7 @@ class FeedChecker:
             index = 0 if part is None else (part.expiries_from or part.position).point.index
             if shard in self._sim.removed:
                 return True
-            if max((self._sim.safety.compacted_index(shard), *seen.loads)) > index:
+            if max((self._safety.compacted_index(shard), *seen.loads)) > index:
                 return True
         return False
 
