@@ -178,8 +178,10 @@ def undrain(
     zones may be down. Raises ConfigError, or LaunchError if a node of `az` does not serve at the end, or if a
     command that may still run has a claim there. `force` ends such claims."""
     _check_has_log(platform)
-    with _locked_zone(platform, az, on_progress) as zone:
-        change = Change()
+    with _locked_zone(platform, az, on_progress) as listed:
+        change, has_run = Change(), set(platform.nodes_with_files())
+        # An interrupted command may have listed a new node that no log has. Its repetition starts that.
+        zone = [node for node in listed if node in has_run or not platform.node(node).joining]
         away = set(platform.answering_elsewhere(zone))  # `start` refuses the other supervised nodes
         local = [node for node in platform.node_ids() if node in zone and node not in away]
         change.nodes = platform.start(local)

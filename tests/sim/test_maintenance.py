@@ -1,5 +1,6 @@
 """Drains and restarts from different directories never stop a shard between them."""
 
+from dataclasses import replace
 from unittest.mock import Mock, patch
 
 import pytest
@@ -253,3 +254,12 @@ def test_primary_that_chooses_its_own_successor_avoids_a_drained_zone(sim, monke
         assert old.node.transfer(None)
         assert sim.go(10 * SECOND, lambda old=old: sim.primary_of("0001") not in (None, old))
         assert sim.primary_of("0001").az != "az-a"
+
+
+def test_undrain_does_not_start_a_node_that_a_killed_command_has_only_listed(sim):
+    shard = sim.topology.shards[0]
+    old = shard.nodes[1]
+    listed = replace(old, id="0001-004", port=old.port + 50, peer_port=old.peer_port + 50, joining=True)
+    topology = replace(sim.topology, shards=(replace(shard, nodes=(*shard.nodes, listed)),))
+    assert not run(sim, "az undrain", old.az, directory=Directory("other", topology))
+    assert listed.id not in sim.machines
