@@ -250,6 +250,8 @@ class Copier:
         if self._bytes_per_s:
             self._allowed_us += int(size * self._limited_share) * 1_000_000 // self._bytes_per_s
             self._allowed_us = max(self._allowed_us, began_us)
+            if self._allowed_us > began_us:  # the progress counts the collected writes as copied
+                yield from self.target.flush()
             yield from self.wait_until(lambda: self._host.now_us() >= self._allowed_us)
 
     def advance_to_engine(self) -> Steps:

@@ -102,10 +102,14 @@ class Requests:
         while piece.memory_bytes > window * PIECE_BYTES and self._unanswered:
             yield None
 
-    def drain(self) -> Steps:
-        """Wait until the target has committed all writes, and answered all requests."""
+    def flush(self) -> Steps:
+        """Send the collected writes, if there are any."""
         if self._writes:
             yield from self.send_piece()
+
+    def drain(self) -> Steps:
+        """Wait until the target has committed all writes, and answered all requests."""
+        yield from self.flush()
         while self._unanswered:
             yield None
 

@@ -179,6 +179,13 @@ def test_rate_limit_slows_the_copy_while_the_slot_is_served():
     assert move.finish().call("LLEN", "{b}list") == 2 and not move.export.left
 
 
+def test_keys_that_count_as_copied_reach_the_target_before_the_rate_limit_waits():
+    move = Move(bytes_per_s=1)
+    move.world.run(SECOND)
+    assert move.export.phase is Phase.COPY and move.export.progress.copied_bytes
+    assert len(move.target.engine.keys()) == 2
+
+
 def test_target_does_not_answer_the_last_piece_while_a_departed_clients_command_may_run(monkeypatch):
     move = Move()
     monkeypatch.setattr(move.target.node.moves.host, "has_unfenced_commands", lambda: True)
