@@ -239,9 +239,9 @@ def move_slots(name: str, slots: str, stock: str, bench: Bench) -> None:
         Waiter(TIMEOUT_S, poll_s=0.1, clock=time).until(lambda: not has_leftovers(), "the old keys' deletion")
 
     bench.measure(name, stock, partial(move, "0002"), between=partial(move, "0001"))
-    move("0001")
 
 
+# They run in this order, because the slots stay where the moves leave them.
 JOBS: dict[str, Callable[[Bench], None]] = {
     "check": check,
     "list": list_slots,
@@ -261,9 +261,9 @@ def main(keys: int, names: list[str]) -> None:
         print(f"{bench.describe('snapshot import', seconds, 'load')}, with the cluster's start", flush=True)
         with TemporaryRouter(temporary.launcher()) as router:
             bench.router_port = router.address[1]
-            for name in names:
-                if name in JOBS:
-                    JOBS[name](bench)
+            for name, job in JOBS.items():
+                if name in names:
+                    job(bench)
 
 
 if __name__ == "__main__":
