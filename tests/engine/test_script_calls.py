@@ -4,7 +4,9 @@ from unittest.mock import Mock
 
 import pytest
 
+from azimuth.cluster.front.clients.work_budget import LARGE_BYTES
 from azimuth.cluster.front.commands.script_cache import digest_of
+from azimuth.cluster.front.commands.scripts import Scripts
 from azimuth.cluster.front.protocol import lua
 from azimuth.cluster.front.protocol.lua import TEXT_BYTES_MAX
 from azimuth.cluster.front.protocol.resp import Command, encode_command
@@ -198,20 +200,63 @@ def test_function_with_60_upvalues_gets_the_checks(front, way, call):
         assert "only database 0" in str(run(front, way, forbidden)), body[-150:]
 
 
+def padding(size):
+    """Return at least `size` bytes of Lua code with many variables, of which most is a comment."""
+    return "for _ = 1, 0 do local a, b = 1, 2 end " * 100 + f"--[[{' ' * size}]] "
+
+
+@pytest.mark.parametrize("way", ["EVAL", "FCALL"])
+@pytest.mark.parametrize("size", [100 << 10, 600 << 10])
+def test_long_code_with_60_upvalues_gets_the_checks(front, way, size):
+    for body in AT_A_LIMIT[0], AT_A_LIMIT[2]:
+        script = f"--[[{' ' * size}]] " + body.replace("CALL", "redis.call('SELECT', ARGV[1])")
+        if way == "FCALL":  # there ARGV would be one more upvalue
+            script = script.replace("ARGV[1]", "redis.call('GET', 'database')")
+        for database, expected in ("0", str(TOTAL)), ("1", "only database 0"):
+            front.engine.call(b"SET", b"database", database.encode())
+            assert expected in str(run(front, way, script, database))
+
+
+def test_library_with_200_local_variables_may_have_a_function_with_varargs(front):
+    callback = "function(_, ...) return redis.call(unpack((...))) end"
+    library = f"#!lua name=calls\n{declared(200)}redis.register_function('run', {callback})".encode()
+    edited = front.scripts.library_for_engine(library)
+    assert front.engine.call(b"FUNCTION", b"LOAD", b"REPLACE", edited) == b"calls"
+    assert "only database 0" in str(front.engine.call(b"FCALL", b"run", b"0", b"SELECT", b"1"))
+
+
+def test_only_code_at_a_limit_is_parsed_and_the_parse_is_announced(front, monkeypatch):
+    announced, parsed, parse = [], [], lua.Scopes
+    monkeypatch.setattr(lua, "Scopes", lambda bare, names: parsed.append(len(bare)) or parse(bare, names))
+    scripts = Scripts(dict, lambda: front.table, expect_work=announced.append)
+    ordinary = declared(150) + "".join(
+        f"v{n % 150} = function(a) for i = 1, #a do redis.call(a[i], v{n % 149} .. -i) end end\n"
+        for n in range(1000)
+    )
+    scripts.edit_for_engine(ordinary.encode(), is_loaded=False)
+    assert not any(parsed) and max(announced) < LARGE_BYTES
+    at_a_limit = f"{ordinary} return function() redis.call('SELECT', 0) return {SUM} end"
+    scripts.edit_for_engine(at_a_limit.encode(), is_loaded=False)
+    assert any(parsed) and max(announced) > LARGE_BYTES
+
+
+@pytest.mark.parametrize("padding_bytes", [0, 100 << 10, 600 << 10])
 @pytest.mark.parametrize(
     "body",
     [
         lambda size: f"return {'(' * size}redis.call('SELECT', ARGV[1]){')' * size}",
         lambda size: f"{'do ' * size}return redis.call('SELECT', ARGV[1]){' end' * size}",
+        lambda size: f"return {'"" .. ' * size}redis.call('SELECT', ARGV[1]).ok",
+        lambda size: f"return {'not ' * size}redis.call('SELECT', ARGV[1])",
         lambda size: f"redis.call('SELECT', ARGV[1]) return redis.call('RPUSH', 'k'{', 1' * size})",
     ],
-    ids=["parentheses", "blocks", "registers"],
+    ids=["parentheses", "blocks", "concatenations", "negations", "registers"],
 )
-def test_largest_script_that_the_engine_compiles_gets_the_checks(front, body):
+def test_largest_script_that_the_engine_compiles_gets_the_checks(front, body, padding_bytes):
     def compiles(size):
         return not isinstance(front.engine.call(b"EVAL", body(size).encode(), b"0", b"0"), Exception)
 
-    largest = body(next(filter(compiles, range(260, 0, -1))))
+    largest = padding(padding_bytes) + body(next(filter(compiles, range(260, 0, -1))))
     assert not isinstance(run(front, "EVAL", largest, "0"), Exception)
     assert "only database 0" in str(run(front, "EVAL", largest, "1"))
     edited = front.scripts.edit_for_engine(largest.encode(), is_loaded=False)[0]
@@ -265,7 +310,7 @@ def test_names_that_come_from_literals_and_arguments_are_not_computed(body):
 def test_disabled_library_keeps_its_code_and_runs_none_of_it(front):
     callback = f"function(_, args) return redis.call(unpack(args)), {SUM} end"
     library = f"#!lua name=calls\n{declared(200)}redis.register_function('run', {callback})".encode()
-    library += b" " * 2 * TEXT_BYTES_MAX  # too long to be rearranged
+    library += b" -- uses a reserved name, azimuth_here"  # code with the node's own names is not rearranged
     load = b"FUNCTION", b"LOAD", b"REPLACE"
     assert front.engine.call(*load, library) == b"calls"
     refusal = front.engine.call(*load, front.scripts.library_for_engine(library))

@@ -55,6 +55,7 @@ class Scripts:
         *,
         plain: bool = False,
         on_translated: Callable[[NativeScript], None] | None = None,
+        expect_work: Callable[[int], object] = int,
     ) -> None:
         """Create the editor that adapts clients' Lua scripts to the cluster.
 
@@ -68,6 +69,7 @@ class Scripts:
         self._encoded_slots: tuple[object, str] = None, _ALL_SLOTS  # the last result of `slots`, and its text
         self._plain = plain
         self._on_translated = on_translated
+        self._expect_work = expect_work
         self._edit_again = lru_cache(_KEPT_MAX)(self._edit)
         self._edited_libraries: set[tuple[bytes, bool]] = set()  # by digest, and whether keys are checked
         # By the client's digest; only scripts with flags or edits. As in the engine, EVAL never evicts a
@@ -173,7 +175,9 @@ class Scripts:
         if (digest_of(text), keys) in self._edited_libraries:
             return text
         guard = partial(self._guarded, keys=keys, library=True)
-        edited = lua.library_for_engine(text, cluster_enabled=not self._plain, guard=guard)
+        edited = lua.library_for_engine(
+            text, cluster_enabled=not self._plain, guard=guard, expect_work=self._expect_work
+        )
         if len(self._edited_libraries) >= KNOWN_MAX:
             self._edited_libraries.clear()
         if self._table() is not None:
@@ -201,7 +205,7 @@ class Scripts:
         lacks_guard = not (guards or self._plain) and (
             edited != text or self._guarded(text, keys=True) != text
         )
-        runs = lua.script_for_engine(edited, self._place)
+        runs = lua.script_for_engine(edited, self._place, self._expect_work)
         flags = _flags_of(text)
         may_publish = b"no-writes" not in flags and may_call_publish(text)
         known = _Known(flags, digest_of(runs), edited != text, lacks_guard, may_publish)

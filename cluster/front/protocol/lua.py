@@ -11,20 +11,21 @@ runs it, and on any other server the wrappers have no effect.
 
 import re
 from collections.abc import Callable, Mapping, Sequence
-from itertools import islice
+from hashlib import sha256
 from typing import Final
 
+from azimuth.cluster.front.protocol.lua_outline import DEPTH_MAX, UPVALUES_MAX, Outline
 from azimuth.cluster.front.protocol.lua_scopes import Function, Scopes, Variable
 from azimuth.cluster.lua_files import LuaTemplate, load_lua
 
 TEXT_BYTES_MAX: Final = 256 << 10  # of analysed code; the node sends no heartbeat during the analysis
-PARSED_BYTES_MAX: Final = 64 << 10  # longer code is parsed only if it has enough variables to need that
 NO_CLUSTER: Final = "Can not run script on cluster, 'no-cluster' flag is set."
 PLACE_SETTING: Final = "availability-zone"  # the only free-text setting that an engine shows in INFO
 # Lua also ends a line at a carriage return, and a backslash in a string escapes both characters of CR LF.
+# Unterminated text extends to the end of the code, which keeps a search linear.
 COMMENT_OR_STRING: Final = (
-    rb"--\[(=*)\[.*?\]\1\]|--[^\r\n]*|\[(=*)\[.*?\]\2\]"
-    rb"|\"(?:\\\r\n|\\.|[^\"\\\n])*\"|'(?:\\\r\n|\\.|[^'\\\n])*'"
+    rb"--\[(=*)\[(?:.*?\]\1\]|.*)|--[^\r\n]*|\[(=*)\[(?:.*?\]\2\]|.*)"
+    rb"|\"(?:[^\"\\\n]+|\\\r\n|\\.)*+(?:\"|.*)|'(?:[^'\\\n]+|\\\r\n|\\.)*+(?:'|.*)"
 )
 _TEXT: Final = re.compile(COMMENT_OR_STRING, re.DOTALL)
 _MODULE_COMMAND: Final = re.compile(rb"(?i:json|bf|cf|cms)\.\w+")
@@ -49,16 +50,18 @@ _GUARDED: Final = re.compile(
 
 # The wrappers must not count against Lua's limits for a function: 200 local variables, 250 registers, 60
 # upvalues and 200 levels of nesting. Code beyond these sizes is rearranged (`_within_limits`).
-_LOCALS_MAX, _REGISTERS_MAX, _UPVALUES_MAX, _DEPTH_MAX = 180, 230, 59, 190
+_LOCALS_MAX, _REGISTERS_MAX = 180, 230
+_OUTLINE_COST, _PARSE_COST = 4, 64  # for `expect_work`: the bytes of ordinary work per byte of code
+_OUTLINES_MAX: Final = 256
+_outlines: Final[dict[bytes, Outline]] = {}  # by digest, for clients that send a long script with each EVAL
 _WRAPPER_NAMES: Final = b"azimuth_keys azimuth_calls azimuth_info azimuth_register azimuth_here".split()
 _REPLACED_NAMES: Final = b"redis server _G getfenv load loadstring".split()  # by replace_api.lua
 _REARRANGED: Final = b"--[[azimuth rearranged]] "
 _SHARED_HERE: Final = b", azimuth_here"
 _BOXING: Final = re.compile(
-    rb" (\w+_box\d+_) = \{value = \1, [^}]*\}|\b\w+_box\d+_\.get\(\)\.|_box\d+_(?:\.value)?"
+    rb" (\w+_azimuth\d+_) = \{value = \1, [^}]*\}|\b\w+_azimuth\d+_\.get\(\)\.|_azimuth\d+_(?:\.value)?"
 )
 _HELPERS: Final = re.compile(rb"%blocal azimuth_here .*?%b" % (re.escape(_BEGIN), re.escape(_END)))
-_DECLARATION: Final = re.compile(rb"\b(?:local|(for))\s+\w+((?:\s*,\s*\w+)*)")
 _PRELUDES: Final = re.compile(rb"(?:%b.*?%b)+" % (re.escape(_BEGIN), re.escape(_END)))
 _NESTED_BEGIN: Final = _BEGIN + b"local function azimuth_main(%b)" + _END
 _NESTED_END: Final = b"\n" + _BEGIN + b"end return azimuth_main()" + _END
@@ -84,16 +87,22 @@ def place_text(place: Mapping[str, object]) -> str:
     return "azimuth" + "".join(f";{name}={value}" for name, value in place.items())
 
 
-def script_for_engine(text: bytes, place: Callable[[], Mapping[str, object]]) -> bytes:
+def script_for_engine(
+    text: bytes, place: Callable[[], Mapping[str, object]], expect_work: Callable[[int], object] = int
+) -> bytes:
     """Return the Lua script with its INFO calls wrapped, so that they report the node's values instead of the
-    engine's. `place` returns those values by field name."""
-    if not _CALLS_INFO.search(text):
-        return _within_limits(text)
-    return _within_limits(_wrapped(text, _INFO.fill(PLACE=f"[==[{place_text(place())}]==]"), registers=False))
+    engine's. `place` returns those values by field name. `expect_work` announces a long analysis."""
+    if _CALLS_INFO.search(text):
+        text = _wrapped(text, _INFO.fill(PLACE=f"[==[{place_text(place())}]==]"), registers=False)
+    return _within_limits(text, expect_work)
 
 
 def library_for_engine(
-    text: bytes, *, cluster_enabled: bool, guard: Callable[[bytes], bytes] = bytes
+    text: bytes,
+    *,
+    cluster_enabled: bool,
+    guard: Callable[[bytes], bytes] = bytes,
+    expect_work: Callable[[int], object] = int,
 ) -> bytes:
     """Edit a Lua function library before the engine loads it, and return the new source.
 
@@ -105,9 +114,9 @@ def library_for_engine(
     text = guard(as_written(text))
     registers = cluster_enabled and b"no-cluster" in text
     if not (registers or _CALLS_INFO.search(text)):
-        return _within_limits(text)
+        return _within_limits(text, expect_work)
     wrappers = _INFO.fill(PLACE="redis.pcall('info', 'server')") + (b" " + _REGISTERS if registers else b"")
-    return _within_limits(_wrapped(text, wrappers, registers=registers))
+    return _within_limits(_wrapped(text, wrappers, registers=registers), expect_work)
 
 
 def disabled_library(text: bytes, functions: Sequence[bytes]) -> bytes:
@@ -116,28 +125,34 @@ def disabled_library(text: bytes, functions: Sequence[bytes]) -> bytes:
     return head + prelude(*(_DISABLING % name for name in functions), b"do return end") + code
 
 
-def _within_limits(text: bytes) -> bytes:
+def _within_limits(text: bytes, expect_work: Callable[[int], object]) -> bytes:
     """Rearrange an edited script or library, if its wrappers could make it exceed a limit of Lua."""
     head, code = split(text)
     if (found := _PRELUDES.match(code)) is None:
         return text
     preludes, rest = found[0], code[found.end() :]
-    declarations = islice(_DECLARATION.finditer(rest), _REGISTERS_MAX + 1)
-    count = sum(1 + 3 * bool(found[1]) + found[2].count(b",") for found in declarations)  # `for` hides three
-    begin = _NESTED_BEGIN % (b"..." if b"..." in rest.replace(HERE, b"") else b"")  # `...` takes a variable
     names = _WRAPPER_NAMES + (_REPLACED_NAMES if b"azimuth_all" in preludes else [])
-    bytes_max = 2 * TEXT_BYTES_MAX if count + len(names) > _UPVALUES_MAX else PARSED_BYTES_MAX
-    is_parsed = len(rest) <= bytes_max and not (_BOXING.search(rest) or _SHARED_HERE in rest)
+    expect_work(_OUTLINE_COST * len(rest))
+    if len(_outlines) >= _OUTLINES_MAX:
+        _outlines.clear()
+    if (outline := _outlines.get(digest := sha256(code).digest())) is None:
+        outline = _outlines[digest] = Outline(_TEXT.sub(b" ", rest), names)
+    is_deep = outline.depth_max > DEPTH_MAX
+    is_parsed = (is_deep or outline.has_many_upvalues) and not (_BOXING.search(rest) or _SHARED_HERE in rest)
+    expect_work(_PARSE_COST * len(rest) * is_parsed)
     scopes, before = Scopes(blanked(rest) if is_parsed else b"", names), rest
-    if scopes.depth_max > _DEPTH_MAX:
+    if scopes.depth_max > DEPTH_MAX and HERE in rest:
         rest = rest.replace(HERE, _SHARED_HERE)
+        expect_work(_PARSE_COST * len(rest))
         scopes = Scopes(blanked(rest), names)
     if (rest := _with_boxes(rest, scopes)) != before:
         used = b", ".join(b"%b = %b" % (one.name, one.name) for one in scopes.predeclared if one.uses)
         helpers = b"local azimuth_here =", HERE[1:], b"local function azimuth_get() return {%b} end" % used
         preludes = _REARRANGED + preludes + prelude(*helpers)
-    if count > _LOCALS_MAX or count + scopes.items_max > _REGISTERS_MAX or not is_parsed:
-        rest = begin + rest + _NESTED_END
+    # A function around the code takes a level of nesting, so a rough count does not suffice for deep code.
+    items_max = scopes.items_max if is_deep else outline.items_max
+    if outline.locals_max > _LOCALS_MAX or outline.locals_max + items_max > _REGISTERS_MAX:
+        rest = _NESTED_BEGIN % (b"..." * outline.uses_varargs) + rest + _NESTED_END  # `...` takes a variable
     return head + preludes + rest
 
 
@@ -153,11 +168,11 @@ def _with_boxes(code: bytes, scopes: Scopes) -> bytes:
             getters[function.parent],
             [one for one in function.upvalues if one.declared_at],
         )
-        if own and len(function.upvalues) > _UPVALUES_MAX and function.upvalues.keys() & scopes.predeclared:
+        if own and len(function.upvalues) > UPVALUES_MAX and function.upvalues.keys() & scopes.predeclared:
             boxes.add(own[0])
-            getters[function] = b"%b_box%d_.get" % (own[0].name, own[0].declared_at)
+            getters[function] = b"%b_azimuth%d_.get" % (own[0].name, own[0].declared_at)
     for box in boxes:
-        name = box.name + (suffix := b"_box%d_" % box.declared_at)
+        name = box.name + (suffix := b"_azimuth%d_" % box.declared_at)
         insertions |= {(at + len(box.name), 0, suffix + b".value") for at, _ in box.uses}
         insertions.add((box.declared_at, 0, suffix))
         insertions.add((box.ready_at, 1, b" %b = {value = %b, get = %b}" % (name, name, getters[box.owner])))

@@ -153,7 +153,7 @@ class Scopes:
         while not (closing and self._maybe_take(closing)):
             if closing == b"}" and self._words[self._at + 1] == b"=":
                 self._at += 2
-            self._items += 1
+            self._items += closing != b"}" or len(values) < 50  # a table stores its items in batches
             self.items_max = max(self.items_max, self._items)
             values.append(self._expression())
             if self._words[self._at] in ((b",", b";", b"=") if closing else (b",",)):
@@ -184,7 +184,7 @@ class Scopes:
         if (word[:1].isalpha() or word[:1] == b"_") and word not in (b"function", b"nil", b"true", b"false"):
             value = self._use()
         elif self._take() == b"(":
-            self._list(b")")
+            self._expression(), self._take()
         else:
             if word == b"function":
                 self._body([])

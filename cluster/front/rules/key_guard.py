@@ -34,6 +34,7 @@ from azimuth.cluster.slot_moves.foreign_keys import LISTINGS
 from azimuth.cluster.types import SLOT_COUNT
 
 RANGES_MAX: Final = 64  # a script searches them one by one
+_PARSED_BYTES_MAX: Final = 64 << 10  # the command names of longer code are not traced
 _NAMES_MAX: Final = 8  # each costs a pass over the text; further ones are guarded the slower way
 _NO_FIELD: Final = rb"(?<![\w:])(?<![^.]\.)"
 _CALLED: Final = re.compile(rb"\s*[(\"]")
@@ -133,7 +134,7 @@ def computes_commands(text: bytes) -> bool:
         return True
     if not (ends := [end for _, end in _callers(bare, api) if not _COMMAND.match(bare, end)]):
         return False
-    called = Scopes(bare).first_arguments if len(bare) <= lua.PARSED_BYTES_MAX else {}
+    called = Scopes(bare).first_arguments if len(bare) <= _PARSED_BYTES_MAX else {}
     names = origins(value for end in ends for value in called.get(end, [COMPUTED]))
     if _is_only_read(b"ARGV", bare):
         names.discard(b"ARGV[]")

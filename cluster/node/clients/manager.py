@@ -239,6 +239,7 @@ class Clients(Part):
             self.info.slots,
             plain=is_plain,
             on_translated=self._learn_native_script,
+            expect_work=self.turns.expect,
         )
         loader = None
         if users.engine is not None:
