@@ -79,7 +79,7 @@ def test_publish_on_a_replica_counts_pattern_subscriptions(pair: Pair) -> None:
         ]
 
 
-def test_script_on_a_replica_cannot_publish_to_only_that_node(pair: Pair) -> None:
+def test_script_on_a_replica_may_count_but_cannot_publish_to_only_that_node(pair: Pair) -> None:
     script = b"return redis.call('publish', 'news', 'x')"
     with connect(pair, "replica") as client:
         call(client, "READONLY")
@@ -88,11 +88,15 @@ def test_script_on_a_replica_cannot_publish_to_only_that_node(pair: Pair) -> Non
             (b"EVAL", script, b"0"),
             (b"EVALSHA", digest, b"0"),
             (b"EVAL", b"return redis.call(unpack(ARGV))", b"0", b"PUBLISH", b"news", b"x"),
+            (b"EVAL", b"return redis.call(('hsilbup'):reverse(), 'news', 'x')", b"0"),
+            (b"EVAL", b"return redis['pcall'](('HSILBUPS'):reverse(), KEYS[1], 'x')", b"1", b"news"),
             (b"EVAL", b"return 0 -- does not publish", b"0"),
+            (b"EVAL", b"return redis.call(('tnuocfp'):reverse(), KEYS[1])", b"1", b"visitors"),
+            (b"EVAL", b"return select(2, pcall(redis.call, 'PFCOUNT', KEYS[1]))", b"1", b"visitors"),
         ]
         replies = [client.call([command])[0] for command in commands * 2]  # the native path repeats a script
     refused = b":0" if pair.is_plain else b"-READONLY"  # a follower forwards the script to its primary
-    assert [reply.split()[0] for reply in replies] == ([refused] * 3 + [b":0"]) * 2
+    assert [reply.split()[0] for reply in replies] == ([refused] * 5 + [b":0"] * 3) * 2
 
 
 def test_library_error_with_line_breaks_is_one_reply(pair: Pair) -> None:

@@ -44,6 +44,7 @@ class _Known(NamedTuple):
     takes_slots: bool  # expects the slots and the cursor mark as a last argument
     lacks_guard: bool  # has no key guard, because it was loaded while there was one shard
     may_publish: bool
+    mentions_publish: bool
 
 
 class Scripts:
@@ -99,14 +100,18 @@ class Scripts:
             raise Err(lua.NO_CLUSTER)
         return spec.is_write and b"no-writes" not in flags
 
-    def may_publish(self, command: Command, spec: CommandSpec) -> bool:
-        """Return whether a command is EVAL or EVALSHA, and may call PUBLISH. It must have been translated."""
+    def may_publish(self, command: Command, spec: CommandSpec, *, or_computed: bool = True) -> bool:
+        """Return whether a command is EVAL or EVALSHA, and may call PUBLISH. It must have been translated.
+        Without `or_computed`, its script or an argument must mention that command."""
         if spec.name not in ("eval", "evalsha"):
             return False
         known = self._find(digest_of(command.args[1]) if spec.name == "eval" else command.args[1].lower())
-        return bool(MENTIONS_PUBLISH.search(command.raw) or (known and known.may_publish))
+        is_suspect = known and (known.may_publish if or_computed else known.mentions_publish)
+        return bool(is_suspect or MENTIONS_PUBLISH.search(command.raw))
 
-    def for_engine(self, command: Command, spec: CommandSpec, mark: int) -> tuple[bytes, Rewrite | None]:
+    def for_engine(
+        self, command: Command, spec: CommandSpec, mark: int, *, is_primary: bool = True
+    ) -> tuple[bytes, Rewrite | None]:
         """Translate a client's script command, such as EVAL or SCRIPT EXISTS, for the engine.
 
         Returns the encoded command, and a function that rewrites the reply (or None). The command must be in
@@ -137,6 +142,8 @@ class Scripts:
             return command.raw, None
         if spec.full_name == "script|show":
             return encode_command(args), _as_written
+        if known and known.may_publish and not is_primary:  # for check_publish.lua
+            last_argument = last_argument.replace(theirs, theirs + b" replica", 1)
         # If one key is missing, the engine would take the added argument for that key.
         if last_argument and strict_integer(args[2]) != len(args) - 2:
             args.append(last_argument)
@@ -208,7 +215,8 @@ class Scripts:
         runs = lua.script_for_engine(edited, self._place, self._expect_work)
         flags = _flags_of(text)
         may_publish = b"no-writes" not in flags and may_call_publish(text)
-        known = _Known(flags, digest_of(runs), edited != text, lacks_guard, may_publish)
+        mentions_publish = may_publish and MENTIONS_PUBLISH.search(text) is not None
+        known = _Known(flags, digest_of(runs), edited != text, lacks_guard, may_publish, mentions_publish)
         return digest_of(text), runs, known
 
     def _remember(self, digest: bytes, known: _Known, *, is_loaded: bool) -> None:

@@ -162,10 +162,11 @@ class Sender:
         elif spec.full_name == "slowlog|get" and command is not self._needs_whole_log:
             raw, rewrite = self._for_newest_entries(command) or (raw, rewrite)
         refusal = engine_of(self._host).write_refusal if route is Route.PRIMARY else ""
-        if route is Route.REPLICA and self._host.server_state.scripts.may_publish(command, spec):
-            refusal = (
-                "send a script that writes or publishes to a primary"  # or only this node gets the message
-            )
+        # Only this node would get the message. The `_RO` form also refuses PFCOUNT, so a script that merely
+        # computes a command's name is checked when it runs (check_publish.lua).
+        scripts = self._host.server_state.scripts
+        if route is Route.REPLICA and scripts.may_publish(command, spec, or_computed=False):
+            refusal = "send a script that writes or publishes to a primary"
         if refusal and spec.name in command_sets.SCRIPTS:
             raw, rewrite = read_only.as_read_only_script(raw, rewrite, refusal)
         if _may_block(spec):

@@ -24,7 +24,9 @@ def translated(
     name, args, raw = spec.full_name, command.args, command.raw
     rewrite: Rewrite | None = None
     if name in ABOUT_SCRIPTS:
-        raw, rewrite = server_state.scripts.for_engine(command, spec, host.engine_mark)
+        raw, rewrite = server_state.scripts.for_engine(
+            command, spec, host.engine_mark, is_primary=host.is_primary
+        )
     elif name == "function|list":
         rewrite = libraries_as_written
     elif name in CHANGING:  # inside a transaction, in a cluster of one shard

@@ -1,2 +1,3 @@
--- luacheck: globals mark slots, read globals begin
-begin(KEYS) mark, slots = table.remove(ARGV):match(' (%d+) (%S*)$')
+-- luacheck: globals at_replica mark slots, read globals begin
+local hidden = table.remove(ARGV)
+begin(KEYS) at_replica, mark, slots = hidden:find(' replica ', 1, true), hidden:match(' (%d+) (%S*)$')

@@ -1,8 +1,8 @@
 -- The wrapper around a script's calls. key_guard.py inserts the helpers and checks that the script needs.
--- luacheck: ignore 211/ask 211/azimuth_calls 211/azimuth_keys 211/begin
+-- luacheck: ignore 211/ask 211/at_replica 211/azimuth_calls 211/azimuth_keys 211/begin
 -- luacheck: ignore 211/found 211/key 211/mark 211/name 211/slots 231/foreign
 local azimuth_keys, azimuth_calls do
-  local home, slots, mark, passed, found, foreign, ask
+  local home, slots, mark, passed, found, foreign, ask, at_replica
   local function tag_of(key) return key:match('^[^{]*{([^}]+)}') or key end
   local function begin(keys) passed = keys[1] and tag_of(keys[1]) home, foreign = passed or false, nil end
   __HELPERS__()
