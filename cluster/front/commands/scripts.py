@@ -70,7 +70,7 @@ class Scripts:
         self._encoded_slots: tuple[object, str] = None, _ALL_SLOTS  # the last result of `slots`, and its text
         self._plain = plain
         self._on_translated = on_translated
-        self._expect_work = expect_work
+        self._within_limits = partial(lua.within_limits, expect_work=expect_work)
         self._edit_again = lru_cache(_KEPT_MAX)(self._edit)
         self._edited_libraries: set[tuple[bytes, bool]] = set()  # by digest, and whether keys are checked
         # By the client's digest; only scripts with flags or edits. As in the engine, EVAL never evicts a
@@ -182,8 +182,8 @@ class Scripts:
         if (digest_of(text), keys) in self._edited_libraries:
             return text
         guard = partial(self._guarded, keys=keys, library=True)
-        edited = lua.library_for_engine(
-            text, cluster_enabled=not self._plain, guard=guard, expect_work=self._expect_work
+        edited = self._within_limits(
+            lua.library_for_engine(text, cluster_enabled=not self._plain, guard=guard)
         )
         if len(self._edited_libraries) >= KNOWN_MAX:
             self._edited_libraries.clear()
@@ -212,7 +212,7 @@ class Scripts:
         lacks_guard = not (guards or self._plain) and (
             edited != text or self._guarded(text, keys=True) != text
         )
-        runs = lua.script_for_engine(edited, self._place, self._expect_work)
+        runs = self._within_limits(lua.script_for_engine(edited, self._place))
         flags = _flags_of(text)
         may_publish = b"no-writes" not in flags and may_call_publish(text)
         mentions_publish = may_publish and MENTIONS_PUBLISH.search(text) is not None

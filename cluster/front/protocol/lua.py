@@ -49,7 +49,7 @@ _GUARDED: Final = re.compile(
 )
 
 # The wrappers must not count against Lua's limits for a function: 200 local variables, 250 registers, 60
-# upvalues and 200 levels of nesting. Code beyond these sizes is rearranged (`_within_limits`).
+# upvalues and 200 levels of nesting. Code beyond these sizes is rearranged (`within_limits`).
 _LOCALS_MAX, _REGISTERS_MAX = 180, 230
 _OUTLINE_COST, _PARSE_COST = 4, 64  # for `expect_work`: the bytes of ordinary work per byte of code
 _OUTLINES_MAX: Final = 256
@@ -87,22 +87,16 @@ def place_text(place: Mapping[str, object]) -> str:
     return "azimuth" + "".join(f";{name}={value}" for name, value in place.items())
 
 
-def script_for_engine(
-    text: bytes, place: Callable[[], Mapping[str, object]], expect_work: Callable[[int], object] = int
-) -> bytes:
+def script_for_engine(text: bytes, place: Callable[[], Mapping[str, object]]) -> bytes:
     """Return the Lua script with its INFO calls wrapped, so that they report the node's values instead of the
-    engine's. `place` returns those values by field name. `expect_work` announces a long analysis."""
+    engine's. `place` returns those values by field name."""
     if _CALLS_INFO.search(text):
         text = _wrapped(text, _INFO.fill(PLACE=f"[==[{place_text(place())}]==]"), registers=False)
-    return _within_limits(text, expect_work)
+    return text
 
 
 def library_for_engine(
-    text: bytes,
-    *,
-    cluster_enabled: bool,
-    guard: Callable[[bytes], bytes] = bytes,
-    expect_work: Callable[[int], object] = int,
+    text: bytes, *, cluster_enabled: bool, guard: Callable[[bytes], bytes] = bytes
 ) -> bytes:
     """Edit a Lua function library before the engine loads it, and return the new source.
 
@@ -114,9 +108,9 @@ def library_for_engine(
     text = guard(as_written(text))
     registers = cluster_enabled and b"no-cluster" in text
     if not (registers or _CALLS_INFO.search(text)):
-        return _within_limits(text, expect_work)
+        return text
     wrappers = _INFO.fill(PLACE="redis.pcall('info', 'server')") + (b" " + _REGISTERS if registers else b"")
-    return _within_limits(_wrapped(text, wrappers, registers=registers), expect_work)
+    return _wrapped(text, wrappers, registers=registers)
 
 
 def disabled_library(text: bytes, functions: Sequence[bytes]) -> bytes:
@@ -125,10 +119,11 @@ def disabled_library(text: bytes, functions: Sequence[bytes]) -> bytes:
     return head + prelude(*(_DISABLING % name for name in functions), b"do return end") + code
 
 
-def _within_limits(text: bytes, expect_work: Callable[[int], object]) -> bytes:
-    """Rearrange an edited script or library, if its wrappers could make it exceed a limit of Lua."""
+def within_limits(text: bytes, expect_work: Callable[[int], object]) -> bytes:
+    """Rearrange an edited script or library, if its wrappers could make it exceed a limit of Lua.
+    `expect_work` announces a long analysis to the shard."""
     head, code = split(text)
-    if (found := _PRELUDES.match(code)) is None:
+    if (found := _PRELUDES.match(code)) is None or _DISABLED.match(code):
         return text
     preludes, rest = found[0], code[found.end() :]
     names = _WRAPPER_NAMES + (_REPLACED_NAMES if b"azimuth_all" in preludes else [])
@@ -138,12 +133,10 @@ def _within_limits(text: bytes, expect_work: Callable[[int], object]) -> bytes:
     if (outline := _outlines.get(digest := sha256(code).digest())) is None:
         outline = _outlines[digest] = Outline(_TEXT.sub(b" ", rest), names)
     is_deep = outline.depth_max > DEPTH_MAX
-    is_parsed = (is_deep or outline.has_many_upvalues) and not (_BOXING.search(rest) or _SHARED_HERE in rest)
-    expect_work(_PARSE_COST * len(rest) * is_parsed)
-    scopes, before = Scopes(blanked(rest) if is_parsed else b"", names), rest
-    if scopes.depth_max > DEPTH_MAX and HERE in rest:
-        rest = rest.replace(HERE, _SHARED_HERE)
+    before, scopes = rest, Scopes(b"", names)
+    if (is_deep or outline.has_many_upvalues) and not (_BOXING.search(rest) or _SHARED_HERE in rest):
         expect_work(_PARSE_COST * len(rest))
+        rest = rest.replace(HERE, _SHARED_HERE) if is_deep else rest
         scopes = Scopes(blanked(rest), names)
     if (rest := _with_boxes(rest, scopes)) != before:
         used = b", ".join(b"%b = %b" % (one.name, one.name) for one in scopes.predeclared if one.uses)

@@ -1,7 +1,5 @@
-"""Estimates how close Lua 5.1 source is to the limits of Lua's compiler, in linear time and without a parse.
-
-No estimate is too low, so code that is not near a limit by these estimates needs no parse (lua_scopes.py).
-"""
+"""Estimates how close Lua 5.1 source is to the limits of Lua's compiler, in linear time. No estimate is too
+low, so only code that is near a limit by these estimates needs a parse (lua_scopes.py)."""
 
 import re
 from collections.abc import Iterable
@@ -10,12 +8,11 @@ from typing import Final
 
 UPVALUES_MAX, DEPTH_MAX = 59, 190  # Lua allows 60 and 200
 _LEVEL_DEPTH: Final = 5  # of a block or bracket: itself, an expression, `or`, `and` and a comparison
-_SYMBOLS: Final = dict(
-    zip(b"function do if repeat end until not local for".split(), b"( ( ( ( ) ) - ; ;".split(), strict=True)
-)
+_KEYWORDS: Final = b"function do if repeat end until not local for".split()
+_SYMBOLS: Final = dict(zip(_KEYWORDS, b"( ( ( ( ) ) - ; ;".split(), strict=True))  # as in _PUNCTUATION
 # A pattern is searched faster if each alternative begins with a letter than if it begins with `\b`.
 _KEYWORD: Final = re.compile(b"(%b)" % b"|".join(rb"%b\b(?<!\w%b)" % (word, word) for word in _SYMBOLS))
-_PUNCTUATION: Final = bytes.maketrans(b"([{)]},;=<>-+*/%^#", b"((()));;;;;-------")
+_PUNCTUATION: Final = bytes.maketrans(b"([{)]},;=<>-+*/%^#", b"((()));;;;;-------")  # levels, ends, operators
 _OTHERS: Final = bytes(byte for byte in range(256) if _PUNCTUATION[byte] not in b"();-")
 _ONLY_WORDS: Final = re.sub(rb"\W", b" ", bytes(range(256)))
 _NAMES: Final = re.compile(rb"(?:\s*\w+\s*,)*+\s*\w*")
@@ -62,17 +59,13 @@ class Outline:
 
 def _depth_max(parts: list[bytes]) -> int:
     """Return an upper bound of the nesting. An operator counts until its expression or comparison ends."""
-    symbols = parts.copy()
-    symbols[1::2] = map(_SYMBOLS.__getitem__, parts[1::2])
+    text = b"".join(map(_SYMBOLS.get, parts, parts)).replace(b"..", b"-")
     outer, depth, depth_max = [0], 0, 0
-    for symbol in b"".join(symbols).replace(b"..", b"-").translate(_PUNCTUATION, _OTHERS).decode():
-        if symbol == ";":
-            depth = outer[-1] + _LEVEL_DEPTH
-        elif symbol == ")":
+    for symbol in text.translate(_PUNCTUATION, _OTHERS).decode():
+        if symbol == "(":
+            outer.append(depth)
+        if symbol == ")":
             depth = outer.pop() if len(outer) > 1 else 0
-        else:
-            if symbol == "(":
-                outer.append(depth)
-            if (depth := depth + (_LEVEL_DEPTH if symbol == "(" else 1)) > depth_max:
-                depth_max = depth
+        elif (depth := depth + 1 if symbol == "-" else outer[-1] + _LEVEL_DEPTH) > depth_max:
+            depth_max = depth
     return depth_max

@@ -45,7 +45,7 @@ class Scopes:
     def __init__(self, bare: bytes, predeclared: Iterable[bytes] = ()) -> None:
         self._tokens = [*_TOKEN.finditer(bare)]
         self._words = [*(token[0] for token in self._tokens), b""]
-        self._at = self._depth = self._items = 0
+        self._at = self._items = 0
         self.main = self._function = Function(None)
         self.functions: list[Function] = []  # each follows its parent
         self.predeclared = [Variable(name, self.main) for name in predeclared]
@@ -53,7 +53,7 @@ class Scopes:
         self._parameters: dict[Variable, list[Variable]] = {}  # of `local function`
         self._calls = defaultdict[Variable, list[list[list[Variable]]]](list)
         self.first_arguments: dict[int, list[Variable]] = {}  # by the end of the called expression
-        self.depth_max = self.items_max = 0  # upper bounds of the nesting, and of the items in open lists
+        self.items_max = 0  # an upper bound of the items in open lists
         with suppress(IndexError, RecursionError):
             self._block([])
         for variable, parameters in self._parameters.items():
@@ -85,7 +85,6 @@ class Scopes:
         """Parse the statements up to and including `end`, or `until` and its condition."""
         outer, self._visible = self._visible, self._visible.copy()
         self._declare(declared)
-        self._depth += 1
         while (word := self._take()) not in (b"end", b"until", b""):
             if word in (b"do", b"if", b"repeat"):
                 self._block([])
@@ -111,7 +110,7 @@ class Scopes:
                         target.sources += _value_at(values, place)
         if word == b"until":
             self._list()
-        self._visible, self._depth = outer, self._depth - 1
+        self._visible = outer
 
     def _local(self) -> None:
         is_function, variables = self._maybe_take(b"function"), self._names()
@@ -164,10 +163,8 @@ class Scopes:
         return values
 
     def _expression(self) -> list[Variable]:
-        values, depth, before = [], self._depth, b"or"
+        values, before = [], b"or"
         while True:
-            self._depth += 1
-            self.depth_max = max(self.depth_max, self._depth)
             if self._words[self._at] in _PREFIX:
                 before = self._take()
                 continue
@@ -175,7 +172,6 @@ class Scopes:
             if after == b"or" or after not in _BINARY:  # the left side of `and` yields only false or nil
                 values.append(value if before in (b"and", b"or") else COMPUTED)
             if after not in _BINARY:
-                self._depth = depth
                 return values
             before = self._take()
 
