@@ -129,11 +129,6 @@ class Members(Protocol):
         """Whether the engine may hold values of the JSON or Bloom modules."""
         ...
 
-    @property
-    def allows_mget_and_info(self) -> bool:
-        """Whether the replicas run these commands and `FOR_EACH`. Those of release 0.7.0 do not."""
-        ...
-
     async def read_primary(self, database: int, commands: Sequence[Command]) -> Replies:
         """Run `commands` on the primary only and return the full replies."""
         ...
@@ -169,14 +164,13 @@ class Comparison:
         self._on_compared = on_compared
         self._on_demand = on_demand
         self._batch_keys = ON_DEMAND_BATCH_KEYS if on_demand else BATCH_KEYS
-        self._reads_strings = on_demand and members.allows_mget_and_info
         self._reads_key_expiry = on_demand
         self._reads_field_expiry = on_demand and members.has_field_expiry
 
     async def compare_databases(self, databases: Sequence[int]) -> None:
         """Compare all keys in `databases` between primary and replicas, including keys that only a replica
         has."""
-        if self._reads_strings:
+        if self._on_demand:
             await self._skip_unused_expiry()
         for database in databases:
             suspects = await self._compare_primary_keys(database)
@@ -214,7 +208,7 @@ class Comparison:
         """Scan the next keys of the primary. Return the next cursor, batches of the small keys, and the keys
         to compare by content."""
         scan = (b"SCAN", cursor, b"COUNT", b"%d" % self._batch_keys)
-        typed = [(*scan, b"TYPE", kind.name) for kind in (STREAM, STRING)[: 1 + self._reads_strings]]
+        typed = [(*scan, b"TYPE", kind.name) for kind in (STREAM, STRING)[: 1 + self._on_demand]]
         (cursor, keys), (_, streams), *more = await self._members.read_primary(database, [scan, *typed])
         strings, batches, by_content = more[0][1] if more else [], list[_Batch](), list[bytes]()
         others = [] if strings == keys else sorted(set(keys).difference(strings, streams))
@@ -262,13 +256,11 @@ class Comparison:
 
     async def _suspects_in(self, database: int, keys: list[bytes], are_strings: bool) -> set[bytes]:
         """Read the small `keys` on all members at once, and return those that are not known to be equal."""
-        others, more = [] if are_strings else keys, list[Command]()
+        others = [] if are_strings else keys
         lists = [(b"MGET", *keys) if are_strings else (b"DEBUG", b"DIGEST-VALUE", *keys)]
-        if self._reads_key_expiry and self._reads_strings:
+        if self._reads_key_expiry:
             lists.append((FOR_EACH, b"PEXPIRETIME", *keys))
-        elif self._reads_key_expiry:
-            more += [(b"PEXPIRETIME", key) for key in keys]
-        more += await self._field_expiry_commands(database, others) if self._reads_field_expiry else []
+        more = await self._field_expiry_commands(database, others) if self._reads_field_expiry else []
         reads = await self._module_reads(database, others) if self._members.has_modules else {}
         more += without_compression(list(reads))
         found = await self._members.read_all(database, [*lists, *more])

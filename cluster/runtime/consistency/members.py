@@ -37,7 +37,6 @@ from azimuth.cluster.shard.replica_host import Serving
 from azimuth.cluster.system.security.tls import Identity
 from azimuth.cluster.types import NodeId, Offset
 from azimuth.cluster.value_types.comparison import Command, Replies
-from azimuth.cluster.version import OLDEST_VERSION
 
 PAUSE_S_MAX: Final = 1.0  # how long a replica waits for the offset with its feed paused
 CATCH_UP_S_MAX: Final = 5.0  # how long it may then take to reach the offset
@@ -158,7 +157,6 @@ class ShardMembers:
         self.has_modules = node.clients.table is not None and any(
             spec.family for spec in node.clients.table.added_specs
         )
-        self.allows_mget_and_info = node.shard_version.lowest > OLDEST_VERSION
         self.skipped: dict[NodeId, str] = {}
         self._node = node
         self._reader = reader

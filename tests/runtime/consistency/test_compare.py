@@ -214,14 +214,6 @@ def test_every_page_is_compared_and_only_a_check_on_demand_reads_ahead(engines, 
     assert bool(overlapping) == on_demand
 
 
-def test_replicas_of_the_previous_release_get_only_commands_that_they_allow(engines):
-    engines.allows_mget_and_info = False
-    engines.fill(f"SET k v; SET t v PXAT {FAR}", f"SET k w; SET t v PXAT {FAR + 1}")
-    assert engines.mismatches() == {(0, "k"): "value", (0, "t"): "expiry time"}
-    assert not [words for words in engines.commands if words[0] in (b"MGET", b"INFO")]
-    assert not [words for words in engines.commands if words[:2] == (FOR_EACH, b"PEXPIRETIME")]
-
-
 def test_the_background_check_of_small_keys_counts_no_keyspace_hits(engines):
     engines.fill("SET a 1; SADD b 2; CONFIG RESETSTAT", "SET a 1; SADD b 2")
     assert engines.mismatches(on_demand=False) == {}

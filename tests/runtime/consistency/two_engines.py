@@ -12,7 +12,6 @@ class TwoEngines:
     primary = "primary"
     has_field_expiry = True
     has_modules = False
-    allows_mget_and_info = True
 
     def __init__(self, ours, theirs):
         self.ours, self.theirs = ours, theirs
