@@ -10,6 +10,7 @@ Only the native path runs it (cluster/native/c/replica_reads.c). The Python path
 from typing import Final
 
 from azimuth.cluster.errors import TryAgain
+from azimuth.cluster.front.protocol.command_sets import is_module_command
 from azimuth.cluster.front.protocol.command_table import CommandSpec
 
 HOLDS_SHARED_STATE = False
@@ -27,7 +28,7 @@ def may_read_at_replicas(spec: CommandSpec) -> bool:
     """Return whether a replica that has the primary's data also gives the primary's reply to the command,
     provided that none of its keys is about to expire. Scripts never count, because they can read any key.
     Nor do modules' commands, because one that crashed the replica's engine would be sent to the primary."""
-    if "." in spec.name:
+    if is_module_command(spec.name):
         return False
     is_script = spec.name in ("eval_ro", "evalsha_ro", "fcall_ro")
     is_known_read = spec.is_read and not (spec.is_write or spec.is_keyless or spec.is_unknown or is_script)

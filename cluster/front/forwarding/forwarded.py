@@ -49,13 +49,11 @@ class Request:
 
 def may_run_module_command(raw: bytes) -> bool:
     """Return whether one of the encoded commands `raw` belongs to a module, or is a script, which can call
-    such a command. The commands of modules have a dot in the name."""
+    such a command."""
     reader = hiredis.Reader()
     reader.feed(raw)
     names = (args[0].lower().decode("latin-1") for args in iter(reader.gets, False))
-    return any(
-        it in command_sets.ALL_SCRIPTS or ("." in it and not it.startswith("azimuth.")) for it in names
-    )
+    return any(it in command_sets.ALL_SCRIPTS or command_sets.is_module_command(it) for it in names)
 
 
 def is_data_command(spec: CommandSpec) -> bool:

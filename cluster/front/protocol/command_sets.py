@@ -47,3 +47,8 @@ NEVER_FORWARDED = FOR_ROUTERS | FOR_TICKETS | SETTLEMENT | frozenset({
     "psync", "quit", "readonly", "readwrite", "replconf", "reset", "select", "sentinel", "sync", RESUMES,
     CHANGES, LOG,
 })  # fmt: skip
+
+
+def is_module_command(name: str) -> bool:
+    """Return whether the lower-case `name` belongs to a module, by its dot. The node's own have one too."""
+    return "." in name and not name.startswith("azimuth.")
