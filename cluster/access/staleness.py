@@ -8,7 +8,7 @@ delayed message, nor a paused process, nor a lagging log extends the limit.
    none, because its replies pass the reply gate.
 2. The users are confirmed by the leader of the first shard, which commits their changes. The leaders of the
    other shards ask it, and their own answers state the age of that confirmation. A stale replica asks it too,
-   so that a leader which alone is cut off from it can hand over (node/balancing.py).
+   so that a leader which alone is cut off from it can hand over (node/primary_placement.py).
 3. The leaders of most shards together also confirm the users, so that the loss of the first shard stops no
    other. A revocation is therefore in force everywhere only when most shards have had it for the whole limit
    (operations.py).

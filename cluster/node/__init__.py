@@ -12,7 +12,7 @@ hooks of `part` on its parts, which share the state in `context`. `host` is its 
 | routers and followers | `settlement`, `router_leases`, `key_uses` |
 | other shards | `gossip`, `cross_shard`, `publication_queue`, `shard_host`, `memory_exemption` |
 | settings | `settings`, `setting_names`, `parameters`, `modules`, `shard_memory` |
-| the choice of a primary | `transfers`, `health`, `balancing`, `preferred_region`, `shutdown` |
+| the choice of a primary | `transfers`, `health`, `primary_placement`, `preferred_region`, `shutdown` |
 | protection | `disk_guard`, `grace`, `backoff`, `flush_log` |
 | the operator's requests | `admin`, `member_changes`, `shard_changes`, `auto_replace`, `write_stop` |
 """

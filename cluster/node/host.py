@@ -216,7 +216,7 @@ class NodeSettings:
     command_bytes_max: int = COMMAND_BYTES_MAX
     client_memory_bytes_max: int = CLIENT_MEMORY_BYTES_MAX  # the ceiling in front/clients/memory_budget.py
     client_budget_bytes: int = CLIENT_MEMORY_BYTES_MAX  # the part of it that needs no headroom
-    primaries_return_after_us: int = 30_000_000  # see balancing.py; 0: never
+    primaries_return_after_us: int = 30_000_000  # see primary_placement.py; 0: never
     auto_replace_after_us: int = 0  # see auto_replace.py; 0: never
     allow_unsafe_placement: bool = False  # see member_changes.py
     clock_skew_ms_max: int = CLOCK_SKEW_MS_MAX

@@ -1,15 +1,13 @@
-"""Move primaries back to a zone that has recovered.
+"""Hand a healthy primary's shard over to a member that is in a better place. There are three reasons:
 
-Only a primary that replaced a failed or slow one takes part. Once its shard has been healthy for a while, it
-checks whether another zone has too few primaries (cluster/az/balance.py). A primary chosen by any other
-planned failover stays. Checking ends for the term as soon as there is nothing to gain. So primaries do not
+* The primary is outside the preferred region (preferred_region.py).
+* Its users are stale, so it serves nobody (access/staleness.py), but a member still reaches the first shard.
+* Another zone has too few primaries (cluster/az/balance.py), and the shard has been healthy for a while.
+
+Only a primary that replaced a failed or slow one balances the zones. A primary chosen by any other planned
+failover stays. Checking ends for the term as soon as there is nothing to gain. So primaries do not
 oscillate, and balancing does not undo an operator's draining of a zone. A node that soon has to try again
-waits twice as long each time.
-
-A primary outside the preferred region follows the rules of preferred_region.py instead.
-
-A primary whose users are stale serves nobody (access/staleness.py). So it hands over to a member that still
-reaches the first shard, if there is one.
+waits twice as long each time. A primary that is slow itself is left to health/handover.py.
 """
 
 import random
@@ -29,7 +27,7 @@ from azimuth.cluster.shard.settings import Values
 from azimuth.cluster.types import NodeId, Term
 
 
-class Balancing(Part):
+class PrimaryPlacement(Part):
     def __init__(
         self,
         context: NodeContext,
@@ -51,10 +49,12 @@ class Balancing(Part):
         self._preferred_region = PreferredRegion(context, health, transfer, settings)
 
     def on_slow_tick(self, now_us: int) -> None:
-        """Transfer leadership if that spreads the cluster's primaries more evenly over the zones. The shard
-        must have been healthy for some time first. Called twice a second."""
         self._preferred_region.poll(now_us)
         self._hand_over_if_stale(now_us)
+        self._balance_zones(now_us)
+
+    def _balance_zones(self, now_us: int) -> None:
+        """Transfer leadership if that spreads the cluster's primaries more evenly over the zones."""
         context, after_us = self._context, self._context.settings.primaries_return_after_us
         term = context.served_term()
         if term is None or not after_us or self._preferred_region.is_outside or not self._is_healthy():
