@@ -1,4 +1,4 @@
-"""The rule that balances primaries across zones, shared by nodes (cluster/node/primary_placement.py), `azimuth az
+"""The rule that balances primaries across zones, shared by nodes (node/primary_placement.py), `azimuth az
 undrain` and the simulator.
 
 A primary moves only if its zone has at least two more primaries than the target zone. So every move reduces

@@ -181,7 +181,7 @@ def begin_change(
         # Another directory may have begun the change, and have issued the certificates only there.
         platform.issue_certificates(platform.topology)
     if on_added is None:
-        platform.start([node.id for node in to_start])
+        platform.start([node.id for node in to_start], are_logged=True)
     else:
         for node in to_start:
             on_added(node)

@@ -179,9 +179,7 @@ def undrain(
     command that may still run has a claim there. `force` ends such claims."""
     _check_has_log(platform)
     with _locked_zone(platform, az, on_progress) as listed:
-        change, has_run = Change(), set(platform.nodes_with_files())
-        # An interrupted command may have listed a new node that no log has. Its repetition starts that.
-        zone = [node for node in listed if node in has_run or not platform.node(node).joining]
+        change, zone = Change(), sorted({*listed} - platform.only_listed())
         away = set(platform.answering_elsewhere(zone))  # `start` refuses the other supervised nodes
         local = [node for node in platform.node_ids() if node in zone and node not in away]
         change.nodes = platform.start(local)

@@ -134,7 +134,7 @@ class Platform(ABC):
         """Return the running nodes that are paused."""
 
     @abstractmethod
-    def start(self, nodes: Sequence[NodeId]) -> list[NodeId]:
+    def start(self, nodes: Sequence[NodeId], *, are_logged: bool = False) -> list[NodeId]:
         """Start and return the `nodes_to_start` among `nodes`, without waiting until they serve."""
 
     @abstractmethod
@@ -378,9 +378,18 @@ class Platform(ABC):
                 f"`systemctl start {unit_name(first.id)}` or `azimuth node run` on {first.host}"
             )
 
-    def nodes_to_start(self, nodes: Sequence[NodeId], running: Collection[NodeId]) -> list[NodeId]:
-        """Return the known `nodes` that are not `running`. Raises ConfigError if one is supervised."""
-        known = self.node_ids()  # one of `nodes` may have been replaced during the wait for the lock
+    def only_listed(self) -> set[NodeId]:
+        """Return the joining nodes that have never run here. If their command was interrupted, no log may
+        have them, so only its repetition starts them."""
+        return {node.id for node in self.topology.nodes if node.joining} - {*self.nodes_with_files()}
+
+    def nodes_to_start(
+        self, nodes: Sequence[NodeId], running: Collection[NodeId], are_logged: bool
+    ) -> list[NodeId]:
+        """Return the known `nodes` that are not `running`, and not `only_listed` unless the caller knows that
+        they `are_logged`. Raises ConfigError if one is supervised."""
+        # One of `nodes` may have been replaced during the wait for the lock.
+        known = {*self.node_ids()} - (set() if are_logged else self.only_listed())
         missing = [node for node in nodes if node in known and node not in running]
         self._refuse([node for node in missing if self.is_supervised(node)])
         return missing
@@ -412,13 +421,15 @@ class Platform(ABC):
         """Wait until `nodes` answer and every shard with a running majority has a serving primary. New shards
         are formed meanwhile.
 
-        `nodes` defaults to all nodes that no supervisor runs. Raises LaunchError if the timeout expires, one
+        `nodes` defaults to all nodes that commands may start. Raises LaunchError if the timeout expires, one
         of `nodes` exits, or a shard's engines keep crashing. The timeout restarts while engines load data.
 
         With `spare_the_rest`, an exited node is not an error as long as every shard keeps a majority. Returns
         a dict that maps each such node to its last line of output.
         """
-        wanted = list(nodes) if nodes is not None else sorted({*self.node_ids()} - {*self.supervised()})
+        wanted = (
+            sorted({*self.node_ids()} - {*self.supervised(), *self.only_listed()}) if nodes is None else nodes
+        )
         waiter = self.clock.waiter(timeout_s)
         lost_before: set[ShardId] = set()
         with self.admin() as admin:

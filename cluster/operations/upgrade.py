@@ -84,6 +84,8 @@ def check_can_upgrade(
     begun = platform.load_notes().get(UPGRADE, {})
     if missing := [node for node in platform.node_ids() if node not in answers and node not in begun]:
         how = "start it on its host" if restart else "`azimuth up` starts what is missing"
+        if not restart and platform.only_listed().issuperset(missing):
+            how = "repeat the command that added it, or run that command with --undo"
         raise LaunchError(f"{', '.join(missing)} must answer first: {how}")
     check_no_step_back(answers.values(), wanted.version, wanted.engine)
     if wanted.modules is not None:

@@ -8,6 +8,7 @@ import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing
+from dataclasses import replace
 
 import pytest
 import redis
@@ -148,6 +149,23 @@ def test_an_interrupted_addition_is_finished_and_not_made_twice(cluster: Azimuth
     assert [done["replicas"] for done in azimuth_json(cluster, *words)["shards"]] == [3, 3]
     assert len(Launcher(cluster.directory).node_ids()) == 10
     assert [done["replicas"] for done in azimuth_json(cluster, *words)["shards"]] == [4, 4]
+
+
+def test_no_command_starts_a_node_that_a_killed_command_has_only_listed(cluster: AzimuthCluster) -> None:
+    launcher = Launcher(cluster.directory)
+    old = launcher.node("0001-003")
+    with launcher.locked():
+        launcher.add(
+            replace(old, id="0001-004", port=old.port + 1, peer_port=old.peer_port + 1, joining=True)
+        )
+    for words in (["up"], ["az", "start", old.az]):
+        launcher.kill([old.id])
+        azimuth_json(cluster, *words)
+        assert sorted(launcher.running()) == ["0001-001", "0001-002", "0001-003"], words
+    for words in (["node", "start", "0001-004"], ["upgrade", "--all"]):
+        refused = run_azimuth(cluster, *words)
+        assert refused.returncode and "repeat the command that added it" in refused.stderr, words
+    assert "0001-004" not in launcher.nodes_with_files()
 
 
 def test_interrupted_upgrade_restarts_the_stopped_node_and_resumes(cluster: AzimuthCluster) -> None:

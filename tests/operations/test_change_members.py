@@ -109,7 +109,7 @@ class Operator(Launcher):
     def running(self):
         return {name: None for name, member in self.world.members.items() if member.alive}
 
-    def start(self, nodes):
+    def start(self, nodes, *, are_logged=False):
         self.before_start()
         self.world.topology = self.topology
         self.world.journal_only |= {name for name in nodes if self.node(name).journal_only}

@@ -126,7 +126,9 @@ class Launcher(ClusterDirectory):
             with self.admin(allow_expired_certificate=True) as admin:
                 admin.statuses(awake)
 
-    def start(self, nodes: Sequence[NodeId], on_progress: Progress | None = None) -> list[NodeId]:
+    def start(
+        self, nodes: Sequence[NodeId], on_progress: Progress | None = None, *, are_logged: bool = False
+    ) -> list[NodeId]:
         """Start the stopped nodes among `nodes` and return them, without waiting until they serve.
 
         If a process cannot be started, kills the processes started so far and raises LaunchError. Raises
@@ -138,7 +140,8 @@ class Launcher(ClusterDirectory):
             check_survives_a_zone(self.config, self.config_path)
             state = self.state()
             self._adopt(state)
-            missing = self.nodes_to_start(nodes, [node for node, it in state.nodes.items() if is_alive(it)])
+            running = [node for node, it in state.nodes.items() if is_alive(it)]
+            missing = self.nodes_to_start(nodes, running, are_logged)
             once_released(lambda: self._check_ports(missing), on_progress)
             started: list[NodeId] = []
             try:

@@ -16,12 +16,13 @@ from azimuth.cluster.types import NodeId
 
 def start(launcher: Launcher, nodes: Sequence[NodeId], on_progress: Progress | None = None) -> list[NodeId]:
     """Start those of `nodes` that are not running, wait until they serve, and return them. Leaves out the
-    nodes whose addition was cancelled, and raises ConfigError if there are no others."""
+    nodes that are only listed or cancelled, and raises ConfigError if there are no others."""
     members = [node for node in nodes if not _is_cancelled(launcher, launcher.node(node))]
-    if nodes and not members:
+    if nodes and launcher.only_listed().issuperset(members):
+        what = "is unfinished" if members else "was cancelled, and ids are not used again"
         raise ConfigError(
-            f"the addition of {', '.join(nodes)} was cancelled, and ids are not used again: repeat the "
-            "command that added it, or run that command with --undo"
+            f"the addition of {', '.join(nodes)} {what}: repeat the command that added it, or run that "
+            "command with --undo"
         )
     launcher.check_releases(launcher.running())
     started = launcher.start(members, on_progress)

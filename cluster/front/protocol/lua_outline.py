@@ -59,7 +59,7 @@ class Outline:
 
 def _depth_max(parts: list[bytes]) -> int:
     """Return an upper bound of the nesting. An operator counts until its expression or comparison ends."""
-    text = b"".join(map(_SYMBOLS.get, parts, parts)).replace(b"..", b"-")
+    text = b"".join(map(_SYMBOLS.get, parts, parts, strict=True)).replace(b"..", b"-")
     outer, depth, depth_max = [0], 0, 0
     for symbol in text.translate(_PUNCTUATION, _OTHERS).decode():
         if symbol == "(":

@@ -144,9 +144,9 @@ class SimPlatform(Platform):
     def last_words(self, node: NodeId) -> str:
         return "a fault or another operator has stopped it"
 
-    def start(self, nodes: Sequence[NodeId]) -> list[NodeId]:
+    def start(self, nodes: Sequence[NodeId], *, are_logged: bool = False) -> list[NodeId]:
         self.process.step()
-        missing = self.nodes_to_start(nodes, self.running())
+        missing = self.nodes_to_start(nodes, self.running(), are_logged)
         for spec in map(self.node, missing):
             is_listed = self.files.topology.find(spec.id) is not None
             if self._sim.removed & {spec.id, spec.shard} or not (is_listed or spec.id in self._sim.machines):
