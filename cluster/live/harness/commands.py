@@ -130,8 +130,11 @@ class _CommandLauncher(Launcher):
     def running(self) -> dict[NodeId, ProcessRef]:
         return self._commands.launcher.running()
 
-    def nodes_to_start(self, nodes: Sequence[NodeId], running: Collection[NodeId]) -> list[NodeId]:
-        return super().nodes_to_start([node for node in nodes if node not in self._commands.down], running)
+    def nodes_to_start(
+        self, nodes: Sequence[NodeId], running: Collection[NodeId], are_logged: bool
+    ) -> list[NodeId]:
+        wanted = [node for node in nodes if node not in self._commands.down]
+        return super().nodes_to_start(wanted, running, are_logged)
 
     def _check_ports(self, nodes: Sequence[NodeId]) -> None:
         if self._commands.launcher.reachable:
