@@ -6,6 +6,7 @@ from azimuth.cluster.access.acl import Access
 from azimuth.cluster.access.authority import ChangeAuthority
 from azimuth.cluster.access.tickets.service import Tickets
 from azimuth.cluster.front.clients.close_reasons import CloseReason
+from azimuth.cluster.front.native.admission import SessionlessFilter
 from azimuth.cluster.front.session.session import give_up_all
 from azimuth.cluster.node.clients.manager import Clients
 from azimuth.cluster.node.context import NodeContext
@@ -135,7 +136,9 @@ class UserLog:
     def _grant_missing_tickets(self) -> None:
         """Let the clients that C has admitted get their tickets, if this node may have to forward them."""
         if self._tickets.forwards_logins:
-            self._clients.sessionless.open_direct()
+            self._clients.sessionless.open_gradually_where(
+                lambda record: True, self._tickets.prepare_late_grants(), among=SessionlessFilter.DIRECT
+            )
 
     def _disconnect_unauthorized(self, admitted: set[str], *, all_clients: bool) -> None:
         """Disconnect the clients whose ACL user may no longer log in. The users `admitted` could do so.
@@ -164,6 +167,11 @@ class UserLog:
             return
         native_path.users_without_transactions = denied
         self._clients.sessionless.forget_decisions()
-        self._clients.sessionless.open_where(lambda client: client.user in changed)
+        self._clients.revocations += 1  # C runs no command until it knows the rights of all clients
+        self._clients.sessionless.open_gradually_where(
+            lambda record: record.state.user in changed,
+            lambda session: session.native.on_users_changed(),
+            self._on_revoked,
+        )
         for session in self._clients.sessions.values():
             session.native.on_users_changed()

@@ -11,6 +11,7 @@
 
 import hmac
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from copy import copy
 from enum import Enum, auto
 from functools import partial
 from itertools import count, islice
@@ -234,6 +235,25 @@ class Tickets(Part):
         """Give a ticket to a client that C has logged in before it had a session, if it may be forwarded."""
         if self.forwards_logins and session.user:
             self._grant_when_confirmed(session)
+
+    def prepare_late_grants(self) -> Callable[[Session], None]:
+        """Return a function that gives a session the ticket that its client would get now, unless it has one.
+        The function may be called after the users have changed, or after a failover."""
+        if not self._has_current_users:
+            return lambda session: None
+        users, now_ms = copy(self._context.users), self._context.wall_ms()
+        kill_versions = {name: self._revocations.kill_version(name) for name in users.access.users}
+
+        def grant(session: Session) -> None:
+            user, password = session.user, (session.credentials or NO_PASSWORD)[1]
+            if session not in self._held and users.accepts(user, password):
+                ticket = self._held[session] = self._new_ticket(user, session.client_id)._replace(
+                    login_ms=now_ms, access_version=users.access.version, kill_version=kill_versions[user]
+                )
+                if self._is_revoked(ticket):
+                    self._review_later()
+
+        return grant
 
     @property
     def forwards_logins(self) -> bool:

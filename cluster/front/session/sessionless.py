@@ -11,7 +11,7 @@ commands in Python. Other code must first open the sessions that it needs.
 
 from collections import OrderedDict
 from collections.abc import Callable, Iterator, Mapping
-from typing import Final
+from typing import Final, NamedTuple
 
 from azimuth.cluster.errors import ReplyError
 from azimuth.cluster.front.clients.client_errors import call_for
@@ -33,6 +33,13 @@ from azimuth.cluster.front.session.native_client import SessionOwner, ThreadClie
 from azimuth.cluster.front.session.session import Session
 
 WORK_BYTES_PER_SESSION: Final = 8192  # to request a grace period for opening many (node/grace.py)
+
+
+class _Pass(NamedTuple):
+    """The arguments of an unfinished call of `open_gradually_where`."""
+
+    is_affected: Callable[[ConnectionRecord], bool]
+    action: Callable[[Session], None]
 
 
 class SessionlessClients:
@@ -58,7 +65,7 @@ class SessionlessClients:
         self._on_opened: dict[int, Callable[[Session], None]] = {}  # by the client's id in C; called once
         self._turns = turns
         self._timers = timers
-        self._revoked: dict[Callable[[ConnectionRecord], bool], set[int]] = {}  # see `disconnect_where`
+        self._passes: dict[_Pass, set[int]] = {}  # the ids in C of the clients that each applies to
         self._opening = RecurringPass(timers)
         self._without_lanes: set[int] = set()  # the bound streams that must end when they get a session
         self._with_lost_replies: set[int] = set()  # likewise; C runs no further command of these clients
@@ -168,8 +175,9 @@ class SessionlessClients:
             transport.on_replies_lost()
         if lacks_lanes:
             session.on_engine_lost("")
-        if any(number in among and is_revoked(client.record) for is_revoked, among in self._revoked.items()):
-            session.give_up(CloseReason.ACCESS_ENDED)
+        for (is_affected, action), numbers in list(self._passes.items()):
+            if number in numbers and is_affected(client.record):
+                action(session)
 
     def when_opened(self, number: int, callback: Callable[[Session], None]) -> Callable[[], None]:
         """Pass the session of the client with the id `number` in C to `callback`, if it ever gets one.
@@ -192,10 +200,6 @@ class SessionlessClients:
         """Give a session to a router's clients that have a stream to a former primary, over several
         iterations of the event loop."""
         self._open_gradually(self._find(SessionlessFilter.OUTDATED))
-
-    def open_direct(self) -> None:
-        """Give a session to the clients that are not a router's bound stream."""
-        self._open(self._find(SessionlessFilter.DIRECT))
 
     def on_lanes_lost(self, with_lost_replies: list[int]) -> None:
         """Give a session to the clients that end with the lanes to the engine, over several iterations of the
@@ -241,20 +245,32 @@ class SessionlessClients:
     def disconnect_where(
         self, is_revoked: Callable[[ConnectionRecord], bool], on_done: Callable[[], None] = lambda: None
     ) -> None:
-        """Disconnect the clients whose record `is_revoked`, over several iterations of the event loop. A
-        client that gets a session earlier is checked at that moment."""
+        """Disconnect the clients whose record `is_revoked`, over several iterations of the event loop."""
+        self.open_gradually_where(is_revoked, lambda one: one.give_up(CloseReason.ACCESS_ENDED), on_done)
+
+    def open_gradually_where(
+        self,
+        is_affected: Callable[[ConnectionRecord], bool],
+        action: Callable[[Session], None],
+        on_done: Callable[[], None] = lambda: None,
+        among: SessionlessFilter = SessionlessFilter.ALL,
+    ) -> None:
+        """Give a session to the present clients whose record `is_affected`, over several iterations of the
+        event loop, and pass it to `action`. A client that gets a session earlier is checked at that moment.
+        """
+        numbers, this_pass = self._find(among), _Pass(is_affected, action)
 
         def unchecked() -> Iterator[int]:
-            yield from sorted(self._revoked[is_revoked])
-            del self._revoked[is_revoked]
+            yield from numbers
+            del self._passes[this_pass]
             on_done()
 
         def check(number: int) -> None:
             client = self._native_path.core.admission.read(number) if self._native_path else None
-            if client is not None and is_revoked(client.record):
+            if client is not None and is_affected(client.record):
                 self.open_session(number)
 
-        self._revoked[is_revoked] = set(self._find(SessionlessFilter.ALL))
+        self._passes[this_pass] = set(numbers)
         run_gradually(self._timers, unchecked(), check)
 
     def sweep(self, *, needs_direct: bool) -> None:
