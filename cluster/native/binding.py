@@ -101,6 +101,7 @@ class Front(HandoffLog, LaneCalls, TableCalls):
         self._clients: dict[int, Pointer] = {}  # those that Python must close
         self._records: dict[int, NativeRecord] = {}  # of the same clients
         self._client_tls: dict[int, object] = {}  # keeps alive what their wires point to
+        self._lost_lanes: list[Pointer] = []  # closed, except for their sockets
         self._new_clients = NewClients(self._thread, self._front)
         self.admission = AdmissionBinding(self, self._clients, self._records, self._client_tls)
         self.upstreams = UpstreamBinding(self)
@@ -167,16 +168,32 @@ class Front(HandoffLog, LaneCalls, TableCalls):
         self._front.boundary = self._thread.boundary_reported = self._front.published_until = offset
 
     @locked
-    def lose(self, lost: LostReplies) -> list[int]:
+    def lose(self, lost: LostReplies, sockets_max: int | None = None) -> list[int]:
         """Stop serving, close all lanes, and fail all commands in flight. Returns the clients that must be
-        disconnected instead of getting an error."""
+        disconnected instead of getting an error. Sockets beyond `sockets_max` wait for `close_lost_sockets`.
+        """
         with as_lost(lost) as errors:
             lib.front_close_lanes(self._front, errors)
         self.forget_replies()  # the next engine may reject a user's rules
-        self._on_lanes_closed()
+        while lane := lib.front_next_closed(self._front):
+            self._lost_lanes.append(lane)
+        self.close_lost_sockets(sockets_max)
         sessionless = self.admission.find(SessionlessFilter.WITH_STATE)
         clients = [*self._clients.values(), *(lib.client_find(self._front, one) for one in sessionless)]
         return [client.id for client in clients if client.must_close]
+
+    @locked
+    def close_lost_sockets(self, count_max: int | None = None) -> None:
+        """Close up to `count_max` of the sockets that `lose` has left open. C no longer uses them."""
+        lanes = self._lost_lanes[:count_max]
+        del self._lost_lanes[:count_max]
+        for lane in reversed(lanes):
+            lane.next_closed, self._front.closed = self._front.closed, lane
+        self._on_lanes_closed()
+
+    @property
+    def has_lost_sockets(self) -> bool:
+        return bool(self._lost_lanes)
 
     @locked
     def advance(self, committed: int, lease_until_us: int, proven: int) -> None:

@@ -8,8 +8,11 @@ import pytest
 from azimuth.cluster import native
 from azimuth.cluster.access.acl import Access
 from azimuth.cluster.front.clients.work_budget import TURN_WORK
+from azimuth.cluster.front.native import path
 from azimuth.cluster.front.protocol.resp import encode_command
 from azimuth.cluster.front.session.output import Output
+from azimuth.cluster.native.inline_core import InlineCore
+from azimuth.cluster.node.messages.committed_lane import CommittedLane
 from azimuth.cluster.scenario.workloads.users import ACCESS, PASSWORD, READER, WRITER
 from tests.native.native_world import NativePlainWorld, NativeWorld, pipeline
 
@@ -184,3 +187,96 @@ def test_confirmed_logins_get_their_tickets_over_several_turns(monkeypatch):
     world.run_until(lambda: counts.append(len(granted)) or len(granted) == CLIENTS)
     assert max(after - before for before, after in pairwise(counts)) < CLIENTS // 4
     assert not follower.node.tickets.are_pending
+
+
+def test_former_primary_closes_the_sockets_of_blocked_clients_over_several_turns(monkeypatch):
+    monkeypatch.setattr(path, "CLOSED_SOCKETS_MAX", CLIENTS // 10)
+    world = NativeWorld()
+    clients, former = connect(world, "PING"), world.primary().node
+    for client in clients:
+        pipeline(client, "BLPOP list 0")
+    core = former.clients.native_path.core
+    world.run_until(lambda: core.dedicated_lanes() == CLIENTS)
+    world.run(SECOND // 2)
+    released = slow_down(monkeypatch, world, InlineCore, "release_socket")
+    former.replica.engine.open_lane(len, tuple).write(encode_command([b"RPUSH", b"list", b"uncommitted"]))
+    former.raft.step_down_above(former.raft.term)
+    world.run_until(lambda: not former.is_primary)
+    assert 0 < len(released) < CLIENTS // 4
+    world.run_until(lambda: len(released) >= CLIENTS and all(one.replies for one in clients))
+    assert all("INDOUBT" in str(one.replies) for one in clients)
+
+
+def subscribe(world):
+    clients = connect(world, "SUBSCRIBE", "news")
+    for client in clients:
+        client.replies.clear()
+    return clients
+
+
+def test_former_primary_closes_the_lanes_of_subscribers_over_several_turns(monkeypatch):
+    world = NativePlainWorld()
+    clients, former = subscribe(world), world.primary()
+    publisher = world.client(former)
+    publisher.call("PUBLISH", "news", "before")
+    world.run_until(lambda: all(one.replies for one in clients))
+    closed = slow_down(monkeypatch, world, CommittedLane, "close")
+    world.isolate(former.node.node_id)
+    pipeline(publisher, "PUBLISH news uncommitted")
+    world.run_until(lambda: not former.node.is_primary)
+    assert 0 < len(closed) < CLIENTS // 4
+    world.primary(but=former.node.node_id)
+    world.heal()
+    world.run_until(lambda: len(closed) >= CLIENTS)
+    world.client(world.primary()).call("PUBLISH", "news", "after")
+    world.run_until(lambda: all(len(one.replies) > 1 for one in clients))
+    assert all([reply[2] for reply in one.replies] == [b"before", b"after"] for one in clients)
+
+
+def test_subscribers_that_wait_for_their_lanes_to_be_closed_get_no_uncommitted_message(monkeypatch):
+    world = NativePlainWorld()
+    clients, former = subscribe(world), world.primary()
+    world.isolate(former.node.node_id)
+    slow_down(monkeypatch, world, CommittedLane, "close")
+    engine_lane = former.node.replica.engine.open_lane(lambda data: None, lambda: None)
+    engine_lane.write(encode_command([b"PUBLISH", b"news", b"uncommitted"]))
+    former.node.raft.step_down_above(former.node.raft.term)
+    world.run(SECOND)
+    assert not any(one.replies for one in clients)
+
+
+def change_writer(world, **changes) -> None:
+    users = {**ALL_RIGHTS.users, WRITER: replace(ALL_RIGHTS.users[WRITER], **changes)}
+    world.primary().node.user_log.propose(Access(2, users))
+
+
+def test_clients_keep_their_logins_although_they_get_their_sessions_after_a_change_of_password(monkeypatch):
+    world = NativePlainWorld()
+    former = world.primary().node
+    former.user_log.propose(ALL_RIGHTS)
+    world.run(SECOND)
+    monkeypatch.setattr(former.clients, "sweep", lambda: None)  # it would open the sessions
+    clients = connect(world, "AUTH", WRITER, PASSWORD)
+    opened = slow_down(monkeypatch, world, former.clients, "_add_session")
+    change_writer(world, passwords=("0" * 64,))
+    assert 0 < len(opened) < CLIENTS // 4
+    world.run_until(lambda: former.users.access.version == 2)
+    assert clients[-1].connection.session is None
+    former.transfer(None)
+    world.run(SECOND)
+    assert not former.is_primary and clients[-1].call("INCR", "k") == 1
+
+
+def test_revoked_right_to_transactions_applies_before_a_client_has_its_session(monkeypatch):
+    world = NativeWorld()
+    node = world.primary().node
+    node.user_log.propose(ALL_RIGHTS)
+    world.run(SECOND)
+    *_, first, last = connect(world, "AUTH", WRITER, PASSWORD)
+    opened = slow_down(monkeypatch, world, node.clients, "_add_session")
+    change_writer(world, access="~* +@all -multi")
+    world.run_until(lambda: bool(opened))
+    assert len(opened) < CLIENTS // 4 and last.connection.session is None
+    assert "NOPERM" in str(last.call("MULTI"))
+    world.run_until(lambda: not node.clients.native_policy().holds_commands)
+    assert first.call("GET", "k") is None and "NOPERM" in str(first.call("MULTI"))

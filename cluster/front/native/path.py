@@ -49,6 +49,7 @@ HOLDS_SHARED_STATE = True
 NATIVE_COMMAND_BYTES_MAX = 8 << 20
 RESTORED_COMMAND_BYTES = 128  # restoring one queued command takes as long as copying this many bytes
 RECONNECT_US = 100_000
+CLOSED_SOCKETS_MAX = 256  # in one iteration of the event loop, which takes about 4 ms
 LEASE_STEP_US = 20_000  # smaller extensions of the lease are not passed to the core
 CONNECTION_CLOSING = "This connection is being closed; the write may or may not have happened"
 SCRIPTED = frozenset({"eval", "eval_ro", "evalsha", "evalsha_ro", "fcall", "fcall_ro"})
@@ -258,6 +259,8 @@ class NativePath:
         if self._host.now_us() >= self._next_try_us:
             if self.sessionless is not None and route is NativeRoute.PRIMARY:
                 self.sessionless.end_streams_without_lanes()
+            if self.core.has_lost_sockets and route is NativeRoute.PRIMARY:
+                self.core.close_lost_sockets()
             self._engine, self.route, self.closed = engine, route, False
             self._proven, self._round = 0, None
             self._last_update = (0, 0, 0)
@@ -282,11 +285,12 @@ class NativePath:
             self.sessionless is not None and self.serves and (is_router or self.route is NativeRoute.PRIMARY)
         )
 
-    def lose(self, why: str, undone: tuple[Offset, bytes] | None = None) -> None:
+    def lose(self, why: str, undone: tuple[Offset, bytes] | None = None, *, is_primary: bool = True) -> None:
         """Close all lanes, fail their commands in flight, and handle all clients in Python again.
 
         `why` is the error text for failed writes. `undone` holds an offset from which writes were certainly
-        undone, and the error for those writes.
+        undone, and the error for those writes. Unless the node `is_primary`, the lanes' sockets are closed
+        over several iterations of the event loop: no effect of its engine is logged, so no pop can last.
         """
         if self.closed:
             return
@@ -295,7 +299,7 @@ class NativePath:
         lost = self._lost_replies(why)
         if undone is not None:
             lost = lost._replace(undone_from=undone[0], undone=undone[1])
-        must_close = self.core.lose(lost)
+        must_close = self.core.lose(lost, None if is_primary else CLOSED_SOCKETS_MAX)
         with_session = [client for client in must_close if client in self.clients]
         if self.sessionless is not None:
             self.sessionless.on_lanes_lost([client for client in must_close if client not in self.clients])
@@ -448,6 +452,9 @@ class NativePath:
 
     def _turn(self) -> None:
         self._scheduled = False
+        if self.core.has_lost_sockets:
+            self.core.close_lost_sockets(CLOSED_SOCKETS_MAX)
+            self.wake()
         self._handle_client_events()
         if grown := self.core.take_grown():
             for client, held_bytes in grown:

@@ -327,12 +327,12 @@ class Session:
 
     @property
     def has_state_in_lanes(self) -> bool:
-        """Whether the loss of the lanes affects the session. Most sessions are idle, and it does not."""
+        """Whether the loss of the lanes affects the session. Most sessions are idle, and it does not.
+        Subscriptions at this node learn of the loss by themselves (node/messages/service.py)."""
         return bool(
             self.replies
             or self.replies.lane is not None
             or self.lanes.dedicated is not None
-            or self.subscriber.subscriptions is not None
             or self.pipeline.binding is not None
             or self.pipeline.stall is not None
             or self.closing.reason is not None

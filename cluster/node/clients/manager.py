@@ -128,7 +128,7 @@ class Clients(Part):
 
     disk_refusal = Published(DiskRefusal())  # set while disks are full (node/disk_guard.py)
     write_refusal = Published("")  # set during a migration from another server (migration/manager.py)
-    revocations = Published(0)  # that are still disconnecting clients without a session (access/user_log.py)
+    revocations = Published(0)  # that have not reached all clients without a session (access/user_log.py)
     is_memory_unlimited = Published(False)  # for the node's own commands (node/memory_exemption.py)
     _dismisses = Published(False)
 
@@ -846,7 +846,8 @@ class Clients(Part):
         why, context.replica.lost_because = context.replica.lost_because, ""
         if self.native_path is not None:
             undone_from, error = context.replica.undone_from, context.replica.undone_error
-            self.native_path.lose(why, None if undone_from is None else (undone_from, error))
+            undone = None if undone_from is None else (undone_from, error)
+            self.native_path.lose(why, undone, is_primary=self.is_primary)
         return why
 
     def _await_lost_lanes(self, loss: object, turns: int) -> None:

@@ -78,7 +78,8 @@ class CommittedLane:
         self.protocol = protocol
         self.is_for_forwarder = receiver.is_forwarder
         self._is_at_primary = is_at_primary
-        self.is_closed = False
+        self.is_closed = False  # also after `silence`
+        self._is_connected = True
         self.held_bytes = 0
         self.position = b""
         self._offset: Offset | None = None  # of the last batch that Python has released
@@ -114,7 +115,7 @@ class CommittedLane:
         """Send a subscribe or unsubscribe command. After one without names, the caller must await the
         confirmations."""
         if not self.is_closed:
-            self._reclaim()
+            self.reclaim()
             self._unanswered.append(max(1, int(data[1 : data.index(b"\r")]) - 1))
             self._lane.write(data)
 
@@ -132,10 +133,15 @@ class CommittedLane:
         self._request_batch()
         return True
 
+    def silence(self) -> None:
+        """Pass nothing more to the engine or the subscriber. The caller must call `lose` soon, and `reclaim`
+        before the node next serves as the primary, because C would then release messages."""
+        self.is_closed = True
+
     def close(self) -> None:
-        if not self.is_closed:
-            self._reclaim()
-            self.is_closed = True
+        if self._is_connected:
+            self.reclaim()
+            self.is_closed, self._is_connected = True, False
             self._items, self._messages, self.held_bytes = [], [], 0
             self._resumption = self._unpausing = None  # only the garbage collector frees a closed lane
             self._splitter.discard_scanned()
@@ -144,7 +150,7 @@ class CommittedLane:
 
     def lose(self) -> None:
         """Close the lane, so that the subscriber resumes from its last batch."""
-        if not self.is_closed:
+        if self._is_connected:
             self.close()
             self._receiver.on_closed()
 
@@ -186,7 +192,7 @@ class CommittedLane:
             self._lane.write(_ROLE)
 
     def _on_data(self, data: bytes) -> None:
-        self._reclaim()
+        self.reclaim()
         size, self._is_parsing = -self._splitter.buffered, True
         for reply in self._splitter.feed(data):
             if self.is_closed:
@@ -217,7 +223,9 @@ class CommittedLane:
 
     def _continue(self) -> None:
         """Hand the lane off, or else start a batch for the output that waits."""
-        if not (self._is_parsing or self._maybe_hand_off()) and (self._items or self._messages):
+        if self._is_parsing or self.is_closed or self._maybe_hand_off():
+            return
+        if self._items or self._messages:
             self._request_batch()
 
     def _maybe_hand_off(self) -> bool:
@@ -236,7 +244,7 @@ class CommittedLane:
         self._messages, self.held_bytes = [], 0
         return True
 
-    def _reclaim(self) -> None:
+    def reclaim(self) -> None:
         """Continue in Python if the lane is handed off. The data that C holds then arrive like new data."""
         upstream, self._handed_off = self._handed_off, None
         if upstream is None:

@@ -15,6 +15,7 @@ from itertools import islice
 from typing import Final
 
 from azimuth.cluster.engine.protocol import OpensLanes
+from azimuth.cluster.front.clients.work_budget import Turns
 from azimuth.cluster.front.forwarding.message_batches import BatchReceiver, Resumption
 from azimuth.cluster.front.protocol.channel_patterns import covers_notifications
 from azimuth.cluster.front.protocol.resp import strict_integer
@@ -38,11 +39,12 @@ Execute = Callable[[Sequence[bytes], Callable[[bytes], None]], None]
 class MessageService(Part):
     """The node's `BatchSource`, and the `LaneHost` of its lanes."""
 
-    def __init__(self, context: NodeContext, parameters: Parameters, execute: Execute) -> None:
+    def __init__(self, context: NodeContext, parameters: Parameters, execute: Execute, turns: Turns) -> None:
         """Start without subscribers. `execute` runs a command on the engine, and replies after the commit."""
         self._context = context
         self._parameters = parameters
         self._execute = execute
+        self._turns = turns
         self._lanes: dict[CommittedLane, None] = {}  # the next ones to be refreshed come first
         self._replays = Replays(context.committed_log, context.host.call_soon)
         self._loss_offset = -1  # no position up to here is resumed
@@ -207,7 +209,18 @@ class MessageService(Part):
             self._start = None
         elif self._start is None:
             self._start = self._context.host.now_us(), self._context.replica.stream.offset
+            self._reclaim_lanes()
 
     def on_lanes_lost(self) -> None:
-        for lane in list(self._lanes):
-            lane.lose()
+        """Silence all lanes now, and close them over several iterations of the event loop."""
+        lanes = [lane for lane in self._lanes if not lane.is_closed]
+        for lane in lanes:
+            lane.silence()
+        if self._context.is_primary:
+            self._reclaim_lanes()
+        self._turns.run_exclusively(self._context.host.now_us, (lane.lose for lane in lanes))
+
+    def _reclaim_lanes(self) -> None:
+        """Stop C from releasing the messages of silenced lanes, which it does only at a primary."""
+        for lane in self._lanes:
+            lane.reclaim()
