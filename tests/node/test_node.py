@@ -591,3 +591,20 @@ def test_removed_member_is_notified_at_once() -> None:
     world.run_until(lambda: not primary.node.member_changes.advance(change, can_serve=True))
     world.run(10_000)
     assert gone.node.roster.was_removed
+
+
+@pytest.mark.parametrize("read_mode", ["lease", "quorum"])
+def test_read_runs_raft_only_if_it_needs_a_read_index_round(
+    read_mode: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    world = World(read_mode=read_mode)
+    primary = world.primary()
+    client, node = world.client(primary), primary.node
+    assert client.call("SET", "k", "v") == b"OK"
+    world.run(100_000)
+    touches, touch = [], node.touch
+    monkeypatch.setattr(node, "touch", lambda: (touches.append(world.now), touch()))
+    monkeypatch.setattr(node, "_touch_if_needed", lambda: None)  # so that no tick or message does the work
+    client.send("STRLEN", "k")
+    world.run_until(lambda: bool(touches) or client.replies[-1:] == [1])
+    assert bool(touches) == (read_mode == "quorum")

@@ -210,8 +210,16 @@ class Lanes:
         return ReplyFrames(secret, encloses_scripts=self.encloses_scripts, has_pushes=has_pushes)
 
     def _on_boundary(self, offset: Offset) -> None:
-        self._context.replica.on_boundary(offset, is_awaited=True)
-        self._context.touch()  # the batch's replies may need a ReadIndex round
+        replica = self._context.replica
+        replica.on_boundary(offset, is_awaited=True)
+        if offset > replica.gate.committed:
+            self._context.touch()
+        else:  # the batch's replies reach the gate after this call, and wait there only for a ReadIndex round
+            self._context.host.call_soon(self._touch_if_needed)
+
+    def _touch_if_needed(self) -> None:
+        if self._context.replica.awaits_progress or self._context.raft.has_ready():
+            self._context.touch()
 
     def check_engine_links(self, is_shared: bool = False) -> None:
         """Count a new engine connection against the limit. Raises Err if the limit is reached.
