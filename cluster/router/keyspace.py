@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 
 from azimuth.cluster.errors import Err, TryAgain
 from azimuth.cluster.front.commands.cursors import is_issued_by, with_shifted_mark
-from azimuth.cluster.front.commands.routes import ROUTES, NodeReport, decode_report
+from azimuth.cluster.front.commands.routes import CHECK_LAYOUT, ROUTES, NodeReport, decode_report
 from azimuth.cluster.front.protocol.resp import OK, encode_bulk, encode_command, strict_integer
 from azimuth.cluster.router.routing_table import RoutingTable
 from azimuth.cluster.shard.ledger import REPLY_LOST
@@ -70,7 +70,7 @@ class KeyspaceCommand:
             return None
         used.append(report)
         self._attempted_slots[shard] = self._routes.bitmaps[shard]
-        return self._raw, encode_command([ROUTES, report.layout.id.encode()])
+        return self._raw, encode_command([ROUTES, b"%b %b" % (report.layout.id.encode(), CHECK_LAYOUT)])
 
     def on_reply(self, shard: ShardId, reply: bytes) -> None:
         """Record the reply to the command. It covers no slot until `on_report` confirms that."""
@@ -84,14 +84,18 @@ class KeyspaceCommand:
         if reply[:1] == b"-" or shard in self._errors:
             self.fail(shard, reply)
             return
-        before, report = self._reports[shard][-1].layout, decode_report(reply.partition(b"\r\n")[2][:-2])
-        assert before is not None, "`begin` has checked it"
-        after, slots = report.layout or before, before.slots[shard]
-        if not report.awaits_slots and (after.epoch, after.slots.get(shard)) == (before.epoch, slots):
+        if reply == OK or self._has_same_slots(shard, decode_report(reply.partition(b"\r\n")[2][:-2])):
             self._results[shard] = self._results[shard]._replace(slots=self._attempted_slots[shard])
             self._flushed_slots |= self._attempted_slots[shard]
         elif len(self._reports[shard]) >= ATTEMPTS_MAX:
             self.fail(shard, SLOTS_MOVING.resp())
+
+    def _has_same_slots(self, shard: ShardId, report: NodeReport) -> bool:
+        """Return whether `report` shows that `shard` serves the same slots as before its latest attempt."""
+        before = self._reports[shard][-1].layout
+        assert before is not None, "`begin` has checked it"
+        after, slots = report.layout or before, before.slots[shard]
+        return not report.awaits_slots and (after.epoch, after.slots.get(shard)) == (before.epoch, slots)
 
     def fail(self, shard: ShardId, error: bytes) -> None:
         """End the attempts at `shard`, and keep its first error."""

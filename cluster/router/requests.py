@@ -251,10 +251,10 @@ class RequestPlanner:
             return []
         on_reply = _Callback(session, partial(whole.keyspace.on_reply, shard))
         on_report = _Callback(session, partial(whole.keyspace.on_report, shard))
-        part = replace(whole, receiver=on_reply, raw=commands[0], shard=shard, keyspace=None)
+        part = partial(Request, name=whole.name, shard=shard, received_us=whole.received_us)
         return [
-            part,
-            replace(part, receiver=on_report, raw=commands[1], skipped=0, kind=RequestKind.REPEATABLE),
+            part(on_reply, commands[0], whole.skipped, whole.queued, kind=whole.kind),
+            part(on_report, commands[1], kind=RequestKind.REPEATABLE),
         ]
 
     def plan_result(self, session: Session, whole: Request) -> list[Request]:
@@ -264,7 +264,7 @@ class RequestPlanner:
         session.memory.on_replies_delivered(max(0, whole.keyspace.received_bytes - sum(map(len, replies))))
         if len(replies) > 1:
             receiver = self._merger(session, whole, receiver, len(replies))
-        return [replace(whole, receiver=receiver, reply=reply, keyspace=None) for reply in replies]
+        return [Request(receiver, b"", union=whole.union, reply=reply) for reply in replies]
 
     def _for_all_shards(
         self, session: Session, request: Request, receiver: Receiver, spec: CommandSpec

@@ -30,6 +30,22 @@ def test_report_has_the_layout_only_when_it_has_changed(world):
     assert (key_slot(key.encode()),) * 2 in layout.slots[SECOND_SHARD]
 
 
+def test_check_returns_the_report_only_after_a_move_or_while_the_node_awaits_slots(world, monkeypatch):
+    client, moves = world.client(world.primary()), world.primary().node.moves
+    old = decode_report(client.call("AZIMUTH.ROUTES", "-")).layout
+    assert client.call("AZIMUTH.ROUTES", f"{old.id} check") == b"OK"
+
+    with monkeypatch.context() as patch:
+        patch.setattr(moves, "_claim", lambda: None)
+        world.primary(SECOND_SHARD).node.moves.start({key_slot(key_of(world, SECOND_SHARD).encode())}, FIRST)
+        world.run_until(lambda: moves.unclaimed)
+        new = decode_report(client.call("AZIMUTH.ROUTES", f"{old.id} check")).layout
+        assert decode_report(client.call("AZIMUTH.ROUTES", f"{new.id} check")).awaits_slots
+    world.run_until(lambda: not moves.unclaimed)
+    assert client.call("AZIMUTH.ROUTES", f"{new.id} check") == b"OK"
+    assert decode_report(client.call("AZIMUTH.ROUTES", f"{old.id} check")).layout.id == new.id
+
+
 def test_commands_give_the_same_table_as_the_node_has(world):
     primary = world.primary()
     table = CommandTable.from_engine(world.client(primary).call("AZIMUTH.COMMANDS"))

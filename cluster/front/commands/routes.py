@@ -3,6 +3,8 @@
 * `AZIMUTH.ROUTES layout-id` returns a `NodeReport` as JSON. A router sends it to every node several times a
   second, so the report has the cluster's layout only if that differs from `layout-id`. The same argument
   may continue with client IDs, each after a space (cluster/router/active_clients.py).
+* `AZIMUTH.ROUTES "layout-id check"` returns only OK if the node has that layout and awaits no slots, and
+  otherwise the report (cluster/router/keyspace.py). A node of 0.7.0 always returns the report.
 * `AZIMUTH.COMMANDS` returns the engine's reply to COMMAND, from which the router builds its command table.
 
 Both need a login but no permission, like SENTINEL: they show only addresses and the names of commands.
@@ -25,6 +27,7 @@ from azimuth.cluster.version import OLDEST_VERSION, VERSION, too_old
 
 ROUTES: Final = b"AZIMUTH.ROUTES"
 NO_LAYOUT: Final = b"none"  # in place of a layout id: the report is wanted without a layout
+CHECK_LAYOUT: Final = b"check"  # in place of the client IDs
 COMMANDS: Final = b"AZIMUTH.COMMANDS"
 ACTIVE_IDS_MAX: Final = 500  # in one poll, which must stay within the limits before a login
 ACTIVE_IDS_KEPT: Final = 20_000

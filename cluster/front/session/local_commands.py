@@ -14,7 +14,13 @@ from azimuth.cluster.az.topology import Topology
 from azimuth.cluster.errors import Err, Loading, NoAuth, ReplyError
 from azimuth.cluster.front.commands.cluster import answer as answer_cluster
 from azimuth.cluster.front.commands.replica_read import UNAVAILABLE
-from azimuth.cluster.front.commands.routes import ACTIVE_IDS_MAX, NodeReport, encode_commands, encode_report
+from azimuth.cluster.front.commands.routes import (
+    ACTIVE_IDS_MAX,
+    CHECK_LAYOUT,
+    NodeReport,
+    encode_commands,
+    encode_report,
+)
 from azimuth.cluster.front.commands.sentinel import answer as answer_sentinel
 from azimuth.cluster.front.commands.wait import replica_error
 from azimuth.cluster.front.forwarding.protocol import INTRODUCTION
@@ -124,6 +130,7 @@ class NodeView(ConnectionView, PausableView, Protocol):
     def psync(self) -> PsyncService: ...
     def monitor(self, session: Session) -> None: ...
     def report_to_router(self, known_layout_id: bytes) -> NodeReport: ...
+    def serves_layout(self, layout_id: bytes) -> bool: ...
 
     def bind(self, session: Session, key: bytes) -> bytes:
         """Answer AZIMUTH.SESSION."""
@@ -215,6 +222,8 @@ def bind(session: Session, args: list[bytes], view: NodeView) -> bytes:
 
 def routes(session: Session, args: list[bytes], view: NodeView) -> bytes:
     layout_id, *active_ids = args[1].split(b" ", ACTIVE_IDS_MAX)
+    if active_ids == [CHECK_LAYOUT] and view.serves_layout(layout_id):
+        return OK
     view.server_state.active_at_routers.add(active_ids, view.now_us())
     return encode_report(view.report_to_router(layout_id))
 

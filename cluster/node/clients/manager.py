@@ -1095,6 +1095,9 @@ class Clients(Part):
             if not spec.name.startswith("azimuth."):
                 self.info.answered.add(spec.full_name, self.now_us() - began_us)
 
+    def serves_layout(self, layout_id: bytes) -> bool:
+        return self._route_reports.serves_layout(layout_id)
+
     def report_to_router(self, known_layout_id: bytes) -> NodeReport:
         assert self.table is not None, "the command was looked up"
         return self._route_reports.report(

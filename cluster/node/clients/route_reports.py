@@ -1,6 +1,6 @@
 """A node's replies to the polls of routers (front/commands/routes.py)."""
 
-from azimuth.cluster.front.commands.routes import NO_LAYOUT, NodeReport, layout_of
+from azimuth.cluster.front.commands.routes import NO_LAYOUT, Layout, NodeReport, layout_of
 from azimuth.cluster.front.protocol.command_table import CommandTable
 from azimuth.cluster.front.session.host import Authority
 from azimuth.cluster.node.context import NodeContext
@@ -15,6 +15,15 @@ class RouteReports:
         self._authority = authority
         self._leases = leases
 
+    @property
+    def _layout(self) -> Layout:
+        shard_map = self._context.shard_map
+        return shard_map.cached("layout", lambda: layout_of(shard_map))
+
+    def serves_layout(self, layout_id: bytes) -> bool:
+        """Return whether this node has the layout with `layout_id`, and awaits none of its slots."""
+        return layout_id == self._layout.id.encode() and not self._context.awaits_slots()
+
     def report(
         self,
         table: CommandTable,
@@ -27,8 +36,7 @@ class RouteReports:
         serves_in_c: bool,
         cursor_mark: int,
     ) -> NodeReport:
-        context = self._context
-        layout = context.shard_map.cached("layout", lambda: layout_of(context.shard_map))
+        context, layout = self._context, self._layout
         real_zone = context.settings.real_zone
         has_modules = any("." in spec.name for spec in table.added_specs)
         return NodeReport(

@@ -144,6 +144,9 @@ class AsyncFront:
     def introduce(self, session: Session, words: list[bytes]) -> bool:
         return False
 
+    def serves_layout(self, layout_id: bytes) -> bool:
+        return False
+
     def report_to_router(self, known_layout_id: bytes) -> NodeReport:
         raise Err("this subject has no routers")
 
