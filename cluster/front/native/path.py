@@ -13,6 +13,7 @@ The sockets and the turns of C's data thread come from a `NativeIo` (io.py).
 
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
+from functools import lru_cache
 from typing import Any, Protocol
 
 from azimuth.cluster.access.engine_users import DEFAULT
@@ -163,6 +164,7 @@ class Proof(Protocol):
     def read_confirmed(self, round_: int) -> bool: ...
 
 
+@lru_cache(maxsize=256)  # each return of a client to C needs the result
 def greeting(protocol: int, user: str | None, database: int = 0) -> bytes:
     """Encode the commands that set the database, RESP version and user of a new engine connection.
 
@@ -461,7 +463,7 @@ class NativePath:
                 self._host.memory_budget.on_native_growth(self.session_of(client), held_bytes)
             self._memory_limits = None  # C has subtracted the growth from them
             self._pass_memory_limits()
-        if self.closed:
+        if self.closed or self._host.engine_host is None:  # the rest concerns the lanes to an engine
             return
         standing = self.standing
         if standing.broken:

@@ -573,6 +573,8 @@ class ReplySplitter:
                 last_part = memoryview(buffer)[start:position]
                 replies.append(bytes(last_part) if start else self._completed_with(last_part))
                 start, waiting = position, 1
+                if position == size:
+                    break
             elif waiting > _RUN and (more >= _RUN or position >= slowly_until):
                 position, waiting = _skip_runs(buffer, position, waiting)
                 slowly_until = position + _RUN_RETRY_BYTES

@@ -69,7 +69,8 @@ class LaneSelector:
     @property
     def has_settings(self) -> bool:
         """Whether CLIENT TRACKING or CLIENT NO-TOUCH is on, so that all commands need the dedicated lane."""
-        return self._tracking.is_on or self._client.record.no_touch
+        record = self._client.record
+        return bool(record.tracking) or record.no_touch
 
     @property
     def prefers_dedicated(self) -> bool:

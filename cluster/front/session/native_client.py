@@ -267,7 +267,7 @@ class ThreadClient(SocketTransport):
             self._order.check_soon()
         if self._is_return_due or session.replies:
             return
-        if session.pipeline.stall is Stall.BORROWED or (not self._waits and session.can_use_native_path):
+        if session.pipeline.stall is Stall.BORROWED or (not self._waits and session.pipeline.is_answered):
             self._is_return_due = True  # later, because the caller may be a lane that the return closes
             self._native_path.call_soon(partial(call_for, session, self._return_or_borrow, session))
 

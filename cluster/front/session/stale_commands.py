@@ -36,10 +36,10 @@ def maybe_hold_if_stale(
     """Hold `command` if this node is too stale to run it, and return whether it is held. `spec` is None for a
     forwarder's login. Raises Moved if another node serves the command's keys, and ClusterDown or Loading if
     no confirmation has arrived in time."""
+    if spec is not None and spec.full_name in _ALWAYS_ALLOWED:
+        return False
     state = host.server_state.staleness
     if state is None or host.now_us() < state.expiry_us or state.allows_stale_reads:
-        return False
-    if spec is not None and spec.full_name in _ALWAYS_ALLOWED:
         return False
     needs_data = spec is not None and (spec.is_read or spec.is_about_index or spec.full_name in _NEED_DATA)
     if not (needs_data or state.has_stale_users):

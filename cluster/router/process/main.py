@@ -169,8 +169,7 @@ class LoopHost:
         self._tls_errors: dict[Address, str] = {}  # the last one that was logged
         self.on_connect_error = Subscribers[[Address, str]]()
 
-    def now_us(self) -> int:
-        return now_us()
+    now_us = staticmethod(now_us)
 
     def call_soon(self, callback: Callable[[], None]) -> None:
         self._loop.call_soon(callback)
