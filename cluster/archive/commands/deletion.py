@@ -10,7 +10,6 @@ from contextlib import suppress
 from functools import partial
 from itertools import chain
 from pathlib import Path
-from tempfile import TemporaryDirectory
 from typing import Final
 
 from azimuth.cluster.archive.catalog import Catalog
@@ -37,6 +36,7 @@ from azimuth.cluster.runtime.memory.limits import (
 )
 from azimuth.cluster.system.child_command import Heartbeat
 from azimuth.cluster.system.config import load
+from azimuth.cluster.system.scratch_directory import scratch_directory
 from azimuth.cluster.system.valkey.binary import EMPTY_RDB, check_engine, find_engine
 from azimuth.cluster.system.valkey.modules import find_modules
 from azimuth.cluster.types import ShardId
@@ -73,8 +73,8 @@ def verify_shard(config_path: Path, location: str, key_provider: str, shard: Sha
         if exhausted_pool(memory_pools(), anonymous_bytes(pid)):
             raise _LowMemory
 
-    with TemporaryDirectory(prefix="azimuth-restore-") as name, suppress(_LowMemory):
-        (empty := Path(name, "empty.rdb")).write_bytes(EMPTY_RDB)
+    with scratch_directory("restore") as directory, suppress(_LowMemory):
+        (empty := directory / "empty.rdb").write_bytes(EMPTY_RDB)
         with loaded(binary, DataFile(empty), f"the archive of shard {shard}", modules=modules) as scratch:
             prefer_for_oom_kill(pid := scratch.client.info("server")["process_id"])
             replay_into(scratch.client, open_reader(), replay.offset, partial(check_memory, pid))

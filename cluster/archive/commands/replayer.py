@@ -9,7 +9,6 @@ import os
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from pathlib import Path
-from tempfile import TemporaryDirectory
 
 from azimuth.cluster.archive.commands.choose import Choice
 from azimuth.cluster.archive.commands.feed import replay_into
@@ -28,6 +27,7 @@ from azimuth.cluster.errors import AzimuthError
 from azimuth.cluster.operations.modules import check_has_modules
 from azimuth.cluster.shard.routing.slots import slots_in
 from azimuth.cluster.shard.snapshot.manifest import NO_DIGEST, Snapshot
+from azimuth.cluster.system.scratch_directory import scratch_directory
 from azimuth.cluster.system.valkey.binary import EMPTY_RDB, check_engine
 from azimuth.cluster.system.valkey.modules import ModuleFile, versions_of
 from azimuth.cluster.system.valkey.trial import identify_modules
@@ -85,7 +85,7 @@ class Replayer:
     def count_keys(self, report: Report) -> int:
         """Return the number of keys at the plan's time, including those that have expired since."""
         count = 0
-        with _temporary_directory() as directory:
+        with scratch_directory("restore") as directory:
             for replay in self._readers:
                 with self._replayed(replay, directory, 0, report) as (scratch, _):
                     count += sum(scratch.keys_of_databases().values())
@@ -98,7 +98,7 @@ class Replayer:
         of the slots that it has."""
         wanted = {it: found for it in self._readers if (found := slots & slots_in(it.slots))}
         self.size = self._size_of(wanted)
-        with _temporary_directory() as directory:
+        with scratch_directory("restore") as directory:
             for replay, found in wanted.items():
                 with self._replayed(replay, directory, 0, report) as (scratch, data):
                     read(scratch, data, found)
@@ -115,7 +115,7 @@ class Replayer:
     def sources(self, shift_ms: int, report: Report) -> Iterator[Sequence[Source]]:
         """Yield a temporary data file for each replay, with `shift_ms` added to all expiry times."""
         keys = FileKeys(os.urandom(KEY_BYTES), os.urandom)
-        with _temporary_directory() as directory:
+        with scratch_directory("restore") as directory:
             files = [
                 self._save(replay, DataFile(directory / f"{number}.rdb", keys), shift_ms, report)
                 for number, replay in enumerate(self._readers)
@@ -169,9 +169,3 @@ class Replayer:
         )  # fmt: skip
         label = f"{self._choice.label}: shard {replay.shard}"
         return Source(label, size, lambda report: nullcontext(file), manifest, self._choice.plan.incomplete)
-
-
-@contextmanager
-def _temporary_directory() -> Iterator[Path]:
-    with TemporaryDirectory(prefix="azimuth-restore-") as name:
-        yield Path(name)

@@ -18,7 +18,6 @@ import json
 import os
 import re
 import secrets
-import tempfile
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
@@ -51,6 +50,7 @@ from azimuth.cluster.errors import ConfigError, SnapshotInvalid
 from azimuth.cluster.shard.routing.slots import check_coverage, parse_slot_range
 from azimuth.cluster.shard.snapshot.manifest import NewerManifest, Snapshot, checksum, decode
 from azimuth.cluster.system.directory import sync_directory
+from azimuth.cluster.system.scratch_directory import scratch_directory
 from azimuth.cluster.wal.encryption import FileKeys
 
 FORMAT_VERSION, ENCRYPTED_FORMAT_VERSION, PROFILE_FORMAT_VERSION = 1, 2, 3
@@ -491,8 +491,8 @@ def fetched(
     if path is not None:
         yield check_file(name, snapshot, DataFile(path, keys), on_bytes)
         return
-    with tempfile.TemporaryDirectory(prefix="azimuth-snapshot-") as directory:
-        path = Path(directory) / f"{snapshot.shard}.rdb"
+    with scratch_directory("snapshot") as directory:
+        path = directory / f"{snapshot.shard}.rdb"
         try:
             store.get(key, path, on_bytes)
         except ObjectMissing:

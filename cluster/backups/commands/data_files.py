@@ -11,7 +11,6 @@ import base64
 import hmac
 import os
 import secrets
-import tempfile
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import closing, contextmanager
 from dataclasses import asdict, dataclass, replace
@@ -24,6 +23,7 @@ from azimuth.cluster.errors import AzimuthError, ConfigError, SnapshotInvalid
 from azimuth.cluster.runtime.process_setup import leave_no_core
 from azimuth.cluster.runtime.valkey.rdb_transfer import open_data_file
 from azimuth.cluster.system.directory import RealFile
+from azimuth.cluster.system.scratch_directory import scratch_directory
 from azimuth.cluster.system.security.master_keys import is_command, provider_of, wrap_verified
 from azimuth.cluster.wal.encrypted_files import EncryptedFile, encrypted_size
 from azimuth.cluster.wal.encryption import KEY_BYTES, Altered, FileKeys
@@ -105,8 +105,8 @@ def encrypted(file: DataFile, keys: FileKeys | None) -> Iterator[Path]:
     if keys is None:
         yield file.path
         return
-    with tempfile.TemporaryDirectory(prefix="azimuth-snapshot-") as directory:
-        path = Path(directory) / "encrypted"
+    with scratch_directory("snapshot") as directory:
+        path = directory / "encrypted"
         with open_new(path) as descriptor:
             file.copy_to(writer(descriptor, keys))
         yield path

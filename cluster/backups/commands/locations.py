@@ -1,7 +1,6 @@
 """Opens a snapshot repository or a single file, given a local path or an S3 URL."""
 
 import os
-import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -14,6 +13,7 @@ from azimuth.cluster.backups.commands.store import (
 )
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.system.directory import expanded
+from azimuth.cluster.system.scratch_directory import scratch_directory
 
 S3 = "s3://"
 
@@ -50,7 +50,7 @@ def file_from(place: str, report: Report) -> Iterator[Path]:
         done += count
         report(f"fetching {place}", done, size)
 
-    with tempfile.TemporaryDirectory(prefix="azimuth-import-") as directory:
+    with scratch_directory("import") as directory:
         path = Path(directory, os.path.basename(key))
         try:
             store.get(key, path, on_bytes)

@@ -7,7 +7,6 @@ would then differ from the manifest's. It has one extra database for comparing D
 import os
 import re
 import subprocess
-import tempfile
 import threading
 import time
 from collections import Counter
@@ -37,6 +36,7 @@ from azimuth.cluster.rdb.file_conversion import FileConverter, needs_conversion
 from azimuth.cluster.rdb.packed import ListpackForm
 from azimuth.cluster.runtime.valkey.module_digest import combined, digest_commands
 from azimuth.cluster.shard.routing.slots import key_slots
+from azimuth.cluster.system.scratch_directory import scratch_directory
 from azimuth.cluster.system.valkey.binary import GUARD, SOCKET_PATH_BYTES_MAX, guarded, last_words
 from azimuth.cluster.system.valkey.modules import ModuleFile, module_options
 from azimuth.cluster.system.valkey.trial import probe_format
@@ -306,8 +306,7 @@ def loaded_as_is(
     binary: Path, rdb: Path | Iterable[bytes], label: str, report: Report, modules: Sequence[ModuleFile]
 ) -> Iterator[Scratch]:
     """Do the work of `loaded` without any conversion. `rdb` is an unencrypted file, or its pieces."""
-    with tempfile.TemporaryDirectory(prefix="azimuth-load-") as name:
-        directory = Path(name)
+    with scratch_directory("load") as directory:
         socket_path = directory / "engine.sock"
         if len(os.fsencode(socket_path)) > SOCKET_PATH_BYTES_MAX:
             raise EngineError(f"the temporary directory {directory.parent} has too long a name: set TMPDIR")

@@ -5,7 +5,6 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from tempfile import TemporaryDirectory
 
 from azimuth.cluster.backups.commands.catalog import Report
 from azimuth.cluster.backups.commands.data_files import DataFile
@@ -15,6 +14,7 @@ from azimuth.cluster.backups.commands.restore.new_cluster import Destination, Se
 from azimuth.cluster.backups.commands.restore.run import inspect_file, snapshot_sources
 from azimuth.cluster.backups.commands.store import SnapshotRepository
 from azimuth.cluster.control.modules import files_of
+from azimuth.cluster.system.scratch_directory import scratch_directory
 from azimuth.cluster.system.valkey.binary import check_engine, find_engine
 from azimuth.cluster.system.valkey.modules import InstalledModule
 from azimuth.cluster.types import ShardId
@@ -62,9 +62,9 @@ def rehearse(
     manifests = {ShardId(f"{number:04}"): it.manifest for number, it in enumerate(sources, 1) if it.manifest}
     slots = {shard: manifest.slots for shard, manifest in manifests.items()}
     keys = FileKeys(os.urandom(KEY_BYTES), os.urandom)
-    with TemporaryDirectory(prefix="azimuth-restore-") as name:
-        destination = Destination(binary, modules, slots, Path(name), is_rehearsal=True)
-        places = {shard: [DataFile(Path(name) / shard, keys)] for shard in slots}
+    with scratch_directory("restore") as directory:
+        destination = Destination(binary, modules, slots, directory, is_rehearsal=True)
+        places = {shard: [DataFile(directory / shard, keys)] for shard in slots}
         files = Seeding(destination, places, partial(inspect_file, plain=True)).run(sources, report, "")
     if modules:
         SourceIndexes(binary, files_of(modules)).add_sources(sources, report)

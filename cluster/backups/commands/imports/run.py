@@ -2,7 +2,6 @@
 
 import os
 import shutil
-import tempfile
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
@@ -42,6 +41,7 @@ from azimuth.cluster.control.local.ports import once_released
 from azimuth.cluster.control.local.up import UpOptions
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.system.config import ClusterConfig
+from azimuth.cluster.system.scratch_directory import scratch_directory
 from azimuth.cluster.system.valkey.binary import find_engine
 from azimuth.cluster.system.valkey.modules import find_modules
 from azimuth.cluster.types import ShardId
@@ -184,7 +184,7 @@ def _converted(
     keys = FileKeys(os.urandom(KEY_BYTES), os.urandom) if encrypts else None
     total, before = sum(it.file.size for it in survey.files if it.needs_conversion), 0
     sources = []
-    with tempfile.TemporaryDirectory(prefix="azimuth-import-") as directory:
+    with scratch_directory("import") as directory:
         for number, found in enumerate(survey.files):
             file = DataFile(found.file.path)
             if found.needs_conversion:

@@ -25,7 +25,6 @@ from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
-from tempfile import TemporaryDirectory
 from typing import Final
 
 import redis
@@ -78,6 +77,7 @@ from azimuth.cluster.engine.protocol import DATABASES
 from azimuth.cluster.errors import AzimuthError, ConfigError, SnapshotInvalid
 from azimuth.cluster.operations.admin import Unreachable
 from azimuth.cluster.operations.node_status import ACTIVE
+from azimuth.cluster.system.scratch_directory import scratch_directory
 from azimuth.cluster.system.valkey.binary import find_engine
 from azimuth.cluster.types import ShardId
 from azimuth.cluster.wal.encryption import FileKeys
@@ -391,8 +391,8 @@ def _restore_to_running_cluster(
         target.learn_owners(launcher)
         indexes = IndexRestore(target, read_indexes(target, sources, report))
         if primaries and not indexes.target_has_indexes:
-            directory = stack.enter_context(TemporaryDirectory(prefix="azimuth-restore-"))
-            loading = Loading(launcher, target, primaries, Path(directory), mark)
+            directory = stack.enter_context(scratch_directory("restore"))
+            loading = Loading(launcher, target, primaries, directory, mark)
         target.check_empty()  # a cluster that has other data must never be marked
         is_source = _is_source(launcher, sources)
         stack.enter_context(protection.gaining_network_rules(launcher, target, profile, is_source=is_source))

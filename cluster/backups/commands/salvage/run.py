@@ -9,7 +9,6 @@
 """
 
 import os
-import tempfile
 import time
 from collections.abc import Sequence
 from contextlib import ExitStack
@@ -42,6 +41,7 @@ from azimuth.cluster.errors import AzimuthError, ConfigError
 from azimuth.cluster.operations.cluster_status import primaries_by_shard
 from azimuth.cluster.operations.node_status import NodeStatus
 from azimuth.cluster.shard.settings import SettingsRecord, decode_record
+from azimuth.cluster.system.scratch_directory import scratch_directory
 from azimuth.cluster.system.valkey.binary import find_engine
 from azimuth.cluster.system.valkey.modules import find_modules
 from azimuth.cluster.system.valkey.trial import identify_modules
@@ -79,7 +79,7 @@ def salvage(
     catalog.check_name(name)
     catalog.check_free(store, name)
     with ExitStack() as stack:
-        temporary = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="azimuth-salvage-")))
+        temporary = stack.enter_context(scratch_directory("salvage"))
         try:
             return _Salvage(store, launcher, options, stack, temporary, report).run(name)
         except OSError as error:
