@@ -31,7 +31,7 @@ from azimuth.cli.snapshot.to_time import check_source, prepare, time_options
 from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.control.local.up import DEFAULT_SHARDS, UpOptions
 from azimuth.cluster.control.settings import effective_config
-from azimuth.cluster.errors import counted
+from azimuth.cluster.errors import ConfigError, counted
 from azimuth.cluster.system.directory import expanded
 
 if TYPE_CHECKING:
@@ -236,10 +236,13 @@ def restore(
 def wanted_cluster(launcher: Launcher, options: dict[str, Any]) -> UpOptions | None:
     """Return the options for creating the target cluster of a restore, or None if the target already exists.
 
-    Raises UsageError if the target exists and the user gave options for a new cluster.
+    Raises UsageError if the target exists and the user gave options for a new cluster, and ConfigError if the
+    restore that creates the target has not finished.
     """
     if not launcher.exists():
         return UpOptions.from_arguments(**options)
+    if launcher.half_restored:
+        raise ConfigError(launcher.half_restored)
     if any(value not in (None, False, ()) for value in options.values()):
         raise click.UsageError(
             f"there is a cluster in {launcher.directory}: leave out the options that make a new one"

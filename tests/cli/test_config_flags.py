@@ -11,6 +11,7 @@ from azimuth.cli.commands import cli
 from azimuth.cli.snapshot import import_files
 from azimuth.cli.snapshot.restore import wanted_cluster
 from azimuth.cluster.control.local import up
+from azimuth.cluster.control.local.launcher import Launcher
 from azimuth.cluster.errors import ConfigError
 from azimuth.cluster.service.operations import options_of
 from azimuth.cluster.system.config import KEYS, load, save
@@ -91,3 +92,11 @@ def test_service_reads_the_options_of_stored_jobs() -> None:
     options = up.UpOptions.from_arguments(plain=True, sentinel_master_name="jobs")
     assert options_of(json.loads(json.dumps(asdict(options)))) == options
     assert options_of({"plain": True, "sentinel_master_name": "jobs", "modules": []}) == options  # of 0.3.0
+
+
+@pytest.mark.parametrize("words", [[], ["--shards", "1"]])
+def test_repeating_a_killed_import_names_the_cleanup(options_given, tmp_path, words) -> None:
+    launcher = Launcher(tmp_path / "killed")
+    launcher.create(up.plan(up.UpOptions(shards=1)), restoring=True)
+    command = ["snapshot", "import", str(tmp_path / "dump.rdb"), "--dir", str(launcher.directory), *words]
+    assert "`azimuth down --wipe` removes it" in str(CliRunner().invoke(cli, command).exception)
