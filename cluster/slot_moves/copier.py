@@ -62,15 +62,17 @@ class Progress:
     steps: int = 0  # grows whenever the move advances
 
 
-def batches_of(sizes: Sizes) -> Iterator[Sizes]:
-    """Split keys into groups that each fit into a piece, or have only one key."""
-    if 0 < len(sizes) <= requests.PIECE_COMMANDS and sum(sizes.values()) <= requests.PIECE_BYTES:
+def batches_of(sizes: Sizes, bytes_per_s: int = 0) -> Iterator[Sizes]:
+    """Split keys into groups that each fit into a piece, or have only one key. With a rate limit, a group
+    also takes at most a second, so that the copy and its progress advance evenly."""
+    bytes_max = min(requests.PIECE_BYTES, bytes_per_s or requests.PIECE_BYTES)
+    if 0 < len(sizes) <= requests.PIECE_COMMANDS and sum(sizes.values()) <= bytes_max:
         yield sizes
         return
     batch: Sizes = {}
     total = 0
     for key, size in sizes.items():
-        if batch and (total + size > requests.PIECE_BYTES or len(batch) >= requests.PIECE_COMMANDS):
+        if batch and (total + size > bytes_max or len(batch) >= requests.PIECE_COMMANDS):
             yield batch
             batch, total = {}, 0
         batch[key] = size
@@ -188,7 +190,7 @@ class Copier:
         progress.keys += len(sizes)
         found = progress.copied_bytes + sum([size for size in sizes.values() if size <= SNAPSHOT_BYTES])
         progress.total_bytes = int(found * factor) + sum(large.values())
-        for batch in batches_of(sizes):
+        for batch in batches_of(sizes, self._bytes_per_s):
             # A key that is followed has been copied already, and its expiry time must wait.
             unfollowed = (
                 {key: size for key, size in batch.items() if key not in followed} if followed else batch

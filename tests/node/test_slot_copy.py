@@ -183,7 +183,7 @@ def test_keys_that_count_as_copied_reach_the_target_before_the_rate_limit_waits(
     move = Move(bytes_per_s=1)
     move.world.run(SECOND)
     assert move.export.phase is Phase.COPY and move.export.progress.copied_bytes
-    assert len(move.target.engine.keys()) == 2
+    assert len(move.target.engine.keys()) == 1  # the second key would exceed the limit
 
 
 def test_target_does_not_answer_the_last_piece_while_a_departed_clients_command_may_run(monkeypatch):
