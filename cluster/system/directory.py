@@ -17,8 +17,8 @@ import fcntl
 import os
 import threading
 import time
-from collections.abc import Sequence
-from contextlib import suppress
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from azimuth.cluster.errors import ConfigError
@@ -137,6 +137,30 @@ class RealFile:
         if self._descriptor >= 0:
             descriptor, self._descriptor = self._descriptor, -1
             os.close(descriptor)
+
+
+@contextmanager
+def locked_directory(directory: Path, how: int = 0) -> Iterator[None]:
+    """Hold the lock of `open_locked` during a `with` block."""
+    lock = open_locked(directory, how)
+    try:
+        yield
+    finally:
+        os.close(lock)
+
+
+def open_locked(directory: Path, how: int = 0) -> int:
+    """Take an exclusive `flock` on `directory`, and return the file descriptor that holds the lock.
+
+    `how` holds extra `flock` flags. With LOCK_NB, raises BlockingIOError if the directory is already locked.
+    """
+    descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+    try:
+        fcntl.flock(descriptor, fcntl.LOCK_EX | how)
+    except BaseException:
+        os.close(descriptor)
+        raise
+    return descriptor
 
 
 class RealDirectory:

@@ -2,6 +2,7 @@
 
 import pytest
 
+from azimuth.cluster.backups.commands.restore.mark import as_only_restore
 from azimuth.cluster.migration.completeness import UNFINISHED_RESTORE
 from tests.e2e.point_in_time import pass_a_second
 from tests.support.killed_restore import kill_restore
@@ -45,3 +46,11 @@ def test_killed_import_is_marked_everywhere_until_it_is_repeated(step, rdb, make
     azimuth(cluster, "down")
     assert azimuth_json(cluster, "snapshot", "verify", "--to-time", "latest")["shards"][0]["keys"] == KEYS
     assert UNFINISHED_RESTORE in refusal(cluster, "snapshot", "verify", "--to-time", marked_time)
+
+
+def test_import_is_refused_and_marks_nothing_while_another_runs(rdb, make_cluster):
+    cluster = make_cluster(plain=True)
+    with as_only_restore(cluster.launcher):
+        assert "another restore or import" in refusal(cluster, "snapshot", "import", rdb)
+    assert "replication" not in cluster.overview()
+    assert azimuth_json(cluster, "snapshot", "import", rdb)["keys"] == KEYS

@@ -65,6 +65,7 @@ from azimuth.cluster.operations.waiting import Waiter
 from azimuth.cluster.runtime.pb import admin_pb2
 from azimuth.cluster.shard.snapshot.manifest import Snapshot, decode
 from azimuth.cluster.system.config import SNAPSHOTS_NAME, ClusterConfig, load
+from azimuth.cluster.system.directory import locked_directory, open_locked
 from azimuth.cluster.types import NodeId
 from azimuth.cluster.wal.encryption import FileKeys
 
@@ -325,12 +326,12 @@ def _receiving_directory(directory: Path) -> Iterator[Path]:
     parent = directory / SNAPSHOTS_NAME
     try:
         parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-        with _locked(parent):
+        with locked_directory(parent):
             for left in sorted(parent.glob(f"{_RECEIVING}*")):
-                with suppress(BlockingIOError), _locked(left, fcntl.LOCK_NB):
+                with suppress(BlockingIOError), locked_directory(left, fcntl.LOCK_NB):
                     shutil.rmtree(left)
             temporary = tempfile.TemporaryDirectory(prefix=_RECEIVING, dir=parent)
-            lock = _open_locked(Path(temporary.name), 0)
+            lock = open_locked(Path(temporary.name))
     except OSError as error:
         raise AzimuthError(f"cannot write to {parent}: {error.strerror}") from None
     try:
@@ -340,29 +341,6 @@ def _receiving_directory(directory: Path) -> Iterator[Path]:
         os.close(lock)
         with suppress(OSError):
             parent.rmdir()  # succeeds only if the directory is empty
-
-
-@contextmanager
-def _locked(directory: Path, how: int = 0) -> Iterator[None]:
-    lock = _open_locked(directory, how)
-    try:
-        yield
-    finally:
-        os.close(lock)
-
-
-def _open_locked(directory: Path, how: int) -> int:
-    """Take an exclusive `flock` on `directory`, and return the file descriptor that holds the lock.
-
-    `how` holds extra `flock` flags. With LOCK_NB, raises BlockingIOError if the directory is already locked.
-    """
-    descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    try:
-        fcntl.flock(descriptor, fcntl.LOCK_EX | how)
-    except BaseException:
-        os.close(descriptor)
-        raise
-    return descriptor
 
 
 def preferred(shard: ShardSpec, answers: dict[NodeId, NodeStatus]) -> list[NodeId]:

@@ -6,12 +6,14 @@ command and a failover, and status, snapshots and the archive all show it.
 1. Every shard has the mark before any shard gets data.
 2. Each restore has its own id, and removes only the mark with that id. A snapshot compares the ids to detect
    a restore that ran while it was taken (create.py).
-3. An asynchronous cluster has neither a log nor backups, and gets no mark.
+3. A restore is refused while another runs from the same directory, because it would replace that one's mark.
+4. An asynchronous cluster has neither a log nor backups, and gets no mark.
 """
 
+import fcntl
 import secrets
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from typing import Final
 
 from azimuth.cluster.control.local.launcher import Launcher
@@ -21,8 +23,25 @@ from azimuth.cluster.migration.commands.report import MARK_REMOVAL, incomplete_r
 from azimuth.cluster.migration.commands.target import open_target
 from azimuth.cluster.migration.completeness import UNFINISHED_RESTORE, restored_record
 from azimuth.cluster.runtime.pb import admin_pb2
+from azimuth.cluster.system.directory import locked_directory
 
 _STAYS: Final = f"Snapshots and the archive are marked as incomplete until {MARK_REMOVAL}."
+
+
+@contextmanager
+def as_only_restore(launcher: Launcher) -> Iterator[None]:
+    """Keep other restores from the launcher's directory out. Raises AzimuthError if one is running."""
+    with ExitStack() as stack:
+        try:
+            stack.enter_context(locked_directory(launcher.directory, fcntl.LOCK_NB))
+        except BlockingIOError:
+            raise AzimuthError(
+                f"another restore or import is filling the cluster in {launcher.directory}, so this one has "
+                "changed nothing: wait until it has ended"
+            ) from None
+        except OSError:  # NFS, for example, cannot lock directories
+            pass
+        yield
 
 
 class RestoreMark:

@@ -53,7 +53,7 @@ from azimuth.cluster.backups.commands.restore.key_writer import (
     Target,
     printable,
 )
-from azimuth.cluster.backups.commands.restore.mark import RestoreMark
+from azimuth.cluster.backups.commands.restore.mark import RestoreMark, as_only_restore
 from azimuth.cluster.backups.commands.restore.new_cluster import (
     AT_ONCE,
     ShardFile,
@@ -353,7 +353,7 @@ def restore_sources(
     if options is None:
         protection.check_protects(launcher.config, profile)
         users = Access() if _has_newer_users(launcher, sources, profile.access) else profile.access
-        with protection.gaining_users(launcher, users, login) as admitted:
+        with as_only_restore(launcher), protection.gaining_users(launcher, users, login) as admitted:
             _restore_to_running_cluster(
                 sources, launcher, admitted, profile, done, report, may_pause=may_pause
             )
