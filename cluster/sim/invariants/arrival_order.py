@@ -120,9 +120,9 @@ class ArrivalOrderCheck:
         if self._round is not None and process in (self._round.entry, self._round.primary):
             self._round.has_outage = True
 
-    def _on_loss(self, process: SimProcess, method: Callable[..., Any], *args: Any) -> Any:
+    def _on_loss(self, process: SimProcess, method: Callable[..., Any], *args: Any, **options: Any) -> Any:
         self._record_outage(process)
-        return method(*args)
+        return method(*args, **options)
 
     def _on_route(
         self, process: SimProcess, route: Callable[..., Route], *args: Any, **options: Any
