@@ -2,7 +2,7 @@
 
 Besides the rules of checker.py:
 
-5. **A promise is kept**: a time that was listed as restorable stays so until it leaves the retention period.
+5. **A promise is kept**: a time that was listed as restorable stays so (promises.py).
 6. **Liveness**: once everything is healed, the archive reaches the last write.
 """
 
@@ -24,6 +24,7 @@ from azimuth.cluster.errors import SnapshotInvalid
 from azimuth.cluster.scenario.workloads.history import Violation
 from azimuth.cluster.sim.archive.checker import RestoreChecker
 from azimuth.cluster.sim.archive.history import Execution, ShardHistory
+from azimuth.cluster.sim.archive.promises import PromiseChecker
 from azimuth.cluster.sim.archive.store import FailingStore, SimWorker
 from azimuth.cluster.sim.cluster import SimCluster
 from azimuth.cluster.sim.invariants.interception import intercept
@@ -89,7 +90,7 @@ class SimArchive:
         self._cluster = ClusterInfo(sim.topology.cluster_id, sim.topology.name, sim.config.plain)
         self._executed: dict[tuple[NodeId, int], list[Execution]] = {}  # by node and term
         self._latest_clock_ms = self._skew_ms = 0
-        self._promised: set[tuple[int, int]] = set()
+        self._promises = PromiseChecker(STEP_MS)
         skew_us = rng.choice((1, 40_000))  # within what the checker of sessions assumes
 
         def prepare(machine: Machine) -> None:
@@ -178,12 +179,10 @@ class SimArchive:
 
     def _check_promises(self) -> list[tuple[int, int]]:
         """Check rule 5, and return the ranges that can be restored now."""
-        ranges = restorable_ranges(self.catalog(), STEP_MS)
-        cutoff_ms = -(-(self._latest_clock_ms - self.retention_ms) // STEP_MS) * STEP_MS
-        for first, last in sorted(self._promised):
-            if last >= cutoff_ms and not any(a <= max(first, cutoff_ms) and last <= b for a, b in ranges):
-                self._violate(last, [f"the times from {first} could be restored, and now only {ranges}"])
-        self._promised = set(ranges)
+        catalog = self.catalog()
+        ranges = restorable_ranges(catalog, STEP_MS)
+        for first, last in self._promises.check(catalog, ranges, self._latest_clock_ms - self.retention_ms):
+            self._violate(last, [f"the times from {first} could be restored, and now only {ranges}"])
         return ranges
 
     def finish(self, go: Callable[[int], object]) -> None:
