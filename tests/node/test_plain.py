@@ -228,6 +228,35 @@ def test_client_with_indoubt_capability_gets_the_error_and_stays_connected(
     assert client.call("GET", "k") == b"1"
 
 
+def test_transaction_continues_if_the_engine_dies_during_the_probe_for_a_queued_command(
+    world: PlainWorld, primary: Member
+) -> None:
+    direct = world.client(primary)
+    direct.call("MULTI")
+    primary.engine.busy_reply = b"-BUSY a script runs\r\n"
+    primary.node.clients.update_native_path()
+    for _ in range(4):  # the failure of each probe starts the next, while the node handles the engine's death
+        direct.send("INCR", "a")
+    direct.let_node_read()
+    assert direct.session.pending_request is not None
+    primary.node.replica.on_died("killed")
+    primary.engine.busy_reply = b""
+    world.run(SECOND)
+    assert not direct.closed and direct.replies[-4:] == [b"QUEUED"] * 4
+    assert direct.call("EXEC") == [1, 2, 3, 4]
+
+
+def test_pop_runs_if_the_engine_dies_during_the_check_of_its_size(world: PlainWorld, primary: Member) -> None:
+    direct = world.client(primary)
+    direct.call("SADD", "set", "x")
+    direct.send("SPOP", "set", 2)
+    direct.let_node_read()
+    assert direct.session.pending_request is not None
+    primary.node.replica.on_died("killed")
+    world.run(SECOND)
+    assert not direct.closed and direct.replies[-1] == [b"x"]
+
+
 def test_exec_aborts_if_a_script_keeps_the_leader_busy(client: Client, primary: Member) -> None:
     client.call("MULTI")
     assert client.call("INCR", "a") == b"QUEUED"

@@ -87,6 +87,14 @@ class OrderKeeper(Protocol):
     def release(self, unsent_bytes: int, release: Release) -> None: ...
 
 
+class Probe:
+    """A pending request that only checks a command which has not run. If the lanes are lost, the client
+    stays connected, and `on_lost` converts the error for a lost read to the client's reply."""
+
+    def __init__(self, on_lost: Callable[[bytes], bytes]) -> None:
+        self.on_lost = on_lost
+
+
 class Pipeline:
     """The loop that takes commands from a client's `CommandQueue`, and the stall that stops the loop."""
 
@@ -589,16 +597,18 @@ class Pipeline:
         start: Callable[[OnReply], None],
         effect: Effect = Effect.READ,
         on_reply: Callable[[bytes], bytes] = bytes,
+        on_lost: Callable[[bytes], bytes] | None = None,
     ) -> None:
         """Answer `command` with the result of an asynchronous operation, which runs alone.
 
         `start(callback)` starts the operation, and `on_reply` converts its result to the client's reply. If
-        other commands are in flight, `command` is held instead, and nothing is started.
+        other commands are in flight, `command` is held instead, and nothing is started. With `on_lost`, the
+        operation is a `Probe`.
         """
         if self.maybe_hold_until_drained(command):
             return
         self.end_wait()
-        request = self.pending_request = object()
+        request = self.pending_request = object() if on_lost is None else Probe(on_lost)
         self.replies.add(effect)
         self.stall_until_drained()
 
@@ -619,6 +629,10 @@ class Pipeline:
         """Answer `command` with an operation of the node that takes the client and the command's arguments.
         See `request`."""
         self.request(command, partial(answer, self._client, command.args), effect, on_reply)
+
+    def probe(self, command: Command, answer: HostAnswer, on_reply: Callable[[bytes], bytes]) -> None:
+        """Answer `command` like `ask_host`, with a `Probe` whose `on_lost` is also `on_reply`."""
+        self.request(command, partial(answer, self._client, command.args), Effect.READ, on_reply, on_reply)
 
     # -- closing -----------------------------------------------------------------------------------------
 

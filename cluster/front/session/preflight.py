@@ -74,7 +74,12 @@ class Preflight:
                 self._pipeline.dispatch_again(command)
             return refusal
 
-        self._pipeline.request(command, partial(execute_in, self._client.database, check), on_reply=on_reply)
+        def on_lost(error: bytes) -> bytes:
+            self._pipeline.dispatch_again(command)  # the next primary checks it
+            return b""
+
+        start = partial(execute_in, self._client.database, check)
+        self._pipeline.request(command, start, on_reply=on_reply, on_lost=on_lost)
         return True
 
     def maybe_call_read_only(self, command: Command, slot: Slot | None, *, dedicated: bool) -> bool:

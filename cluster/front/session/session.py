@@ -38,7 +38,7 @@ from azimuth.cluster.front.session.lane_selector import LaneSelector
 from azimuth.cluster.front.session.native_link import NativeLink
 from azimuth.cluster.front.session.node_commands import NodeCommands
 from azimuth.cluster.front.session.output import Output, SocketTransport
-from azimuth.cluster.front.session.pipeline import Pipeline, Stall
+from azimuth.cluster.front.session.pipeline import Pipeline, Probe, Stall
 from azimuth.cluster.front.session.pipeline_writes import PipelineWrites
 from azimuth.cluster.front.session.pubsub import Subscriptions
 from azimuth.cluster.front.session.reply_queue import Effect, ReplyQueue, lost_reply
@@ -724,14 +724,19 @@ class Session:
            the client `closes_in_doubt`. No library retries these errors.
         3. The client is disconnected, so that its library sends the commands again.
 
-        A bound connection is closed in either mode, and its forwarder settles the commands.
+        In either mode, a command that only waits for a `Probe` continues without that reply. But a bound
+        connection is always closed, and its forwarder settles the commands.
         """
         self.closing.on_progress()
         if not self.lanes.is_at_leader:
             self.on_loss(CloseReason.OWN_ENGINE_LOST)
         self.close_own_lanes()
+        request = self.pipeline.pending_request
         self.replies.lane = self.pipeline.pending_request = None
         if self.closed or not self.replies:
+            return
+        if isinstance(request, Probe) and self.pipeline.binding is None:
+            self.deliver(request.on_lost(lost_reply(Effect.READ, why, self._host.cluster_enabled)), 1)
             return
         lost = self.replies.entries
         self.replies.clear()

@@ -258,7 +258,7 @@ class TransactionCommands:
             on_reply = partial(on_probe_reply, transaction.failed)
             self._add(transaction, command, spec, slot, writes=writes)
             transaction.failed = True  # until the probe is answered
-            self._pipeline.ask_host(command, probe, on_reply=on_reply)
+            self._pipeline.probe(command, probe, on_reply)
 
     def _add(
         self,
@@ -564,7 +564,7 @@ class TransactionCommands:
         if not may_be_busy:
             raise ExecAbort(_PREVIOUS_ERRORS)
         aborted = ExecAbort(_PREVIOUS_ERRORS).resp()
-        self._pipeline.ask_host(
+        self._pipeline.probe(
             command,
             engine_of(self._host).users.ping_engine,
             on_reply=lambda reply: ABORTED + reply[1:] if is_busy(reply) else aborted,
