@@ -152,6 +152,23 @@ def test_clock_that_is_behind_gives_way_to_one_that_the_dead_primary_has_confirm
     play(script)
 
 
+@pytest.mark.parametrize("jumps", [False, True])
+def test_restarted_node_learns_from_a_peer_whether_its_clock_is_confirmed(jumps):
+    def script(stage, primary):
+        behind, restarted = stage.others(primary)
+        stage.sim.faults.jump_wall([behind], -2 * HOUR)
+        stage.go(2 * SECOND)
+        stage.kill(restarted)
+        stage.kill(primary)  # now only `behind` knows that the other two clocks agree
+        if jumps:  # then that knowledge is outdated, and the earliest clock serves
+            stage.sim.faults.jump_wall([restarted], 2 * HOUR)
+        stage.start(restarted)
+        successor = stage.primary(within_us=2 * SECOND)
+        assert successor is (behind if jumps else restarted) and has_lock(stage, successor)
+
+    play(script)
+
+
 @paths
 def test_replica_whose_clock_is_ahead_redirects_reads(is_native):
     def script(stage, primary):

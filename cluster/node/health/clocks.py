@@ -9,6 +9,8 @@ Rules:
 1. A leader promotes its engine, and proposes its effects, only if it has read the clocks of a majority.
 2. A leader gives way to a responsive voter whose clock disagrees and is better. A confirmed clock is better
    than an unconfirmed one, and otherwise the earlier clock is. That is a total order, so some member serves.
+   Members may have different readings, so one that would give way to a confirmed clock reports that
+   confirmation to the clock's owner. Otherwise the owner could give way in turn.
 3. A member forgets its readings when its own clock jumps. A primary checks for that after it has received
    effects and before it proposes them, and then holds them until it has new readings. So if all clocks have
    jumped together, as on a laptop that wakes up, the shard waits for one round trip.
@@ -45,6 +47,7 @@ class _Reading(NamedTuple):
     most_ms: int
     is_confirmed: bool = False  # according to that member
     received_us: int = 0
+    confirms_own: bool = False  # that member's clock disagrees, but its readings confirm this node's
 
     def ahead_of(self, other: _Reading) -> int:
         """Return the smallest possible distance from the clock `other` to this one."""
@@ -87,6 +90,12 @@ class MemberClocks(Part):
         """Return whether the clock of `peer` disagrees with this node's. The last reading counts however old
         it is, so that late probes do not lift a refusal."""
         return abs(self._readings.get(peer, _OWN).ahead_of(_OWN)) > self._limit_ms
+
+    def confirmed_ahead_ms(self, peer: NodeId) -> int:
+        """Return how far the clock of `peer` is ahead of this node's, if it disagrees and this node's
+        readings confirm it. Returns 0 otherwise."""
+        reading = self._readings.get(peer, _OWN)
+        return reading.ahead_of(_OWN) if self.disagrees(peer) and self._has_majority(reading) else 0
 
     def check_successor(self, peer: NodeId) -> None:
         """Raise ClockDisagrees if `peer` would not serve as primary because of its clock."""
@@ -146,7 +155,11 @@ class MemberClocks(Part):
         context = self._context
         now_us, least_ms = context.host.now_us(), probe.wall_ms - context.wall_ms()
         most_ms = least_ms + (now_us - probe.asked_us) // 1000
-        self._readings[peer] = _Reading(least_ms, most_ms, probe.is_clock_confirmed, now_us)
+        reading = _Reading(least_ms, most_ms, probe.is_clock_confirmed, now_us)
+        if ahead_ms := probe.confirmed_ahead_ms:  # `peer` may have read this clock before it jumped
+            is_current = abs(reading.ahead_of(_Reading(-ahead_ms, -ahead_ms))) <= self._limit_ms
+            reading = reading._replace(confirms_own=is_current)
+        self._readings[peer] = reading
         self._do_all_agree = self.is_confirmed and not any(map(self.disagrees, self._readings))
         self._act()
 
@@ -218,7 +231,8 @@ class MemberClocks(Part):
         responsive = sorted(raft.quorum.voters.intersection([*raft.answering(), *raft.awaited()]))
         has_all = len({*responsive, context.node_id}) >= len(raft.quorum.voters)
         engines = [node.id for node in context.shard.nodes if not node.journal_only]
-        own_rank = not self.is_confirmed, 0
+        is_confirmed_by_peer = any(self._readings.get(peer, _OWN).confirms_own for peer in responsive)
+        own_rank = not (self.is_confirmed or is_confirmed_by_peer), 0
         ranks = {
             peer: (not (it.is_confirmed or self._has_majority(it)), it.ahead_of(_OWN))
             for peer in responsive

@@ -159,7 +159,8 @@ class HealthMonitor(Part):
         if not probe.is_answer:
             known.has_probed = True
             self.clocks.notice_jump()
-            answer = Probe(True, probe.asked_us, context.wall_ms(), self._report, self.clocks.is_confirmed)
+            is_confirmed, ahead_ms = self.clocks.is_confirmed, self.clocks.confirmed_ahead_ms(sender)
+            answer = Probe(True, probe.asked_us, context.wall_ms(), self._report, is_confirmed, ahead_ms)
             self._send(sender, answer.encode())
         elif probe.asked_us <= now_us:  # otherwise it answers a process from before a reboot
             round_trip_us = now_us - probe.asked_us

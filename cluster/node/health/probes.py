@@ -24,6 +24,7 @@ class Probe(NamedTuple):
     wall_ms: int  # the sender's Unix time; 0 if unknown
     report: Report
     is_clock_confirmed: bool = False  # the clocks of a majority agree with the sender's
+    confirmed_ahead_ms: int = 0  # of the requester's clock; see `MemberClocks.confirmed_ahead_ms`
 
     def encode(self) -> bytes:
         packed: bytes = msgpack.packb(self)
@@ -42,5 +43,6 @@ def decode_probe(body: bytes) -> Probe:
             *later,
         ] if all(isinstance(latency, int) for latency in worst_us.values()):
             report = Report(worst_us, is_suspect, is_slow, lag_us, handover_term)
-            return Probe(is_answer, asked_us, wall_ms, report, later[:1] == [True])
+            ahead_ms = later[1] if len(later) > 1 and isinstance(later[1], int) else 0
+            return Probe(is_answer, asked_us, wall_ms, report, later[:1] == [True], ahead_ms)
     raise ValueError("not a health probe")
