@@ -24,6 +24,8 @@ def watch_lease(process: SimProcess, node: Node) -> None:
         raft = node.raft
         if raft._leadership is None or raft.reclaim is not None:
             return
+        if node.installing:  # this Raft state machine has stopped for good, and a follower will replace it
+            return
         for peer in filter(heartbeats_us.__contains__, raft.peers):
             progress = raft._leadership.progress[peer]
             if progress.sent_at_us is not None and not progress.heartbeat_due:
