@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 from enum import Enum, auto
 from functools import partial
 
-from azimuth.cluster.errors import Busy, Err, ReplyError
+from azimuth.cluster.errors import Busy, ClientRefused, Err, ReplyError
 from azimuth.cluster.front.clients.client_record import ClientRecord
 from azimuth.cluster.front.clients.client_state import Client
 from azimuth.cluster.front.forwarding.forwarded import Forwarded, RequestKind
@@ -73,8 +73,9 @@ class RecordCopy:
     def error(self) -> ReplyError:
         """The error for a command that is not sent because of `Agreement.REFUSED`."""
         text = self._refusal[1:-2].decode(errors="replace")
-        if text.startswith(f"{Busy.code} "):
-            return Busy(text.partition(" ")[2])
+        for kind in (Busy, ClientRefused):  # these concern any command, and not the setting
+            if text.startswith(f"{kind.code} "):
+                return kind(text.partition(" ")[2])
         return Err(
             "Not executed, because the primary refuses this connection's CLIENT TRACKING or NO-TOUCH; send "
             f"RESET or connect again: {text}"
