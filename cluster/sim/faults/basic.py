@@ -86,8 +86,7 @@ class Faults:
         resume = self.pause(machines)
 
         def wake() -> None:
-            for machine in machines:
-                machine.clock.jump(ahead_us)
+            self.jump_clock(machines, ahead_us)
             resume()
 
         return wake
@@ -376,12 +375,17 @@ class Faults:
     def jump_clock(self, machines: Sequence[Machine], ahead_us: int) -> Undo:
         for machine in machines:
             machine.clock.jump(ahead_us)
+        self._record_wall_step(machines, ahead_us)
         return nothing
 
     def jump_wall(self, machines: Sequence[Machine], by_us: int) -> Undo:
-        stepped = list(machines)
         for machine in machines:
             machine.clock.jump_wall(by_us)
+        return self._record_wall_step(machines, by_us)
+
+    def _record_wall_step(self, machines: Sequence[Machine], by_us: int) -> Undo:
+        """Note a step of wall clocks for `correct_wall_clocks`, and return the function that undoes it."""
+        stepped = list(machines)
 
         def back() -> None:
             while stepped:
