@@ -33,7 +33,7 @@ from azimuth.cluster.types import NodeId, ShardId
 INTERVAL_US: Final = 150_000
 PLANS: Final = 15  # drawn at a time
 UNUSED_PORT: Final = 9_000
-UNUSED_SHARD_NUMBERS: Final = range(9_000, 10_000)
+UNUSED_SHARD_NUMBERS: Final = range(8_000, 9_000)  # leaves ids for the shards that are added later
 
 
 class StaleRequests:
