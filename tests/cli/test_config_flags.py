@@ -94,6 +94,7 @@ def test_service_reads_the_options_of_stored_jobs() -> None:
     assert options_of({"plain": True, "sentinel_master_name": "jobs", "modules": []}) == options  # of 0.3.0
 
 
+@pytest.mark.process
 @pytest.mark.parametrize("words", [[], ["--shards", "1"]])
 def test_repeating_a_killed_import_names_the_cleanup(options_given, tmp_path, words) -> None:
     launcher = Launcher(tmp_path / "killed")
