@@ -23,7 +23,7 @@ SETUPS = {"azimuth": azimuth_setup, "stock": stock_setup}
 PHP_LIBRARIES = ("predis", "phpredis")
 TIMEOUT_S = 2 * slowness()
 PASSWORD = "a-password-of-some-length"
-MANUAL = matrix.HERE.parents[1] / "docs" / "reference" / "plain.md"
+MANUAL = matrix.HERE.parents[1] / "docs" / "use" / "plain.md"
 
 
 @pytest.fixture(scope="module")

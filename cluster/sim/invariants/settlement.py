@@ -342,7 +342,7 @@ class SettlementCheck:
 
     def _sample_blocked(self, node: NodeId, address: str, op: Op | None) -> None:
         """Record LIMIT_NO_PRIMARY if `op` is a blocking pop at a node that cannot serve clients. That node's
-        wait begins with the outage, even if the pop came later (docs/reference/plain.md)."""
+        wait begins with the outage, even if the pop came later (docs/use/plain.md)."""
         is_blocked = node != ROUTER and op is not None and op.command == "TAKE"
         if is_blocked and self._was_unreachable(node, 0) and self._has_lasting_outage(node):
             self.on_limit(node, address, Excuse.LIMIT_NO_PRIMARY)
