@@ -35,10 +35,12 @@ a real network, a connection to a dead node is accepted and then reset, not refu
 
 import asyncio
 import json
+import math
 import random
 import resource
 import signal
 import sys
+import time
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import closing, suppress
 from dataclasses import asdict, dataclass, field, replace
@@ -96,6 +98,13 @@ class Listener:
     def from_json(cls, raw: dict[str, Any]) -> Listener:
         listen, to = raw.pop("listen"), raw.pop("to")
         return cls(listen=(str(listen[0]), int(listen[1])), to=(str(to[0]), int(to[1])), **raw)
+
+
+async def sleep_at_least(seconds: float) -> None:
+    """Sleep until `seconds` have passed. The loop's timers count whole milliseconds, and can fire early."""
+    until = time.monotonic() + seconds
+    while (left_s := until - time.monotonic()) > 0:  # noqa: ASYNC110  # it waits for a time
+        await asyncio.sleep(math.ceil(left_s * 1000) / 1000)
 
 
 def socket_owners(pid_files: Mapping[str, str]) -> dict[tuple[Address, int], str]:
@@ -251,10 +260,10 @@ class Proxy:
                 if forth.link.cuts or back.link.cuts:
                     await self._changed.wait()
                 elif forth.link.loses() or back.link.loses():
-                    await asyncio.sleep(timeout_s)
+                    await sleep_at_least(timeout_s)
                     timeout_s = min(2 * timeout_s, TIMEOUT_MAX_S)
                 else:
-                    await asyncio.sleep(forth.link.delay_s + back.link.delay_s)
+                    await sleep_at_least(forth.link.delay_s + back.link.delay_s)
                     if not forth.link.cuts and not back.link.cuts:
                         return
         finally:

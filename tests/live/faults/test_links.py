@@ -4,6 +4,7 @@ The peers are ordinary sockets. No test sleeps to show that data is held: it wai
 queued bytes, and then checks that nothing is readable.
 """
 
+import asyncio
 import os
 import random
 import select
@@ -26,7 +27,7 @@ from azimuth.cluster.control.local.launcher import NODE_COMMAND, Launcher
 from azimuth.cluster.control.local.processes import identify, is_alive
 from azimuth.cluster.control.local.up import UpOptions, free_base_port, plan
 from azimuth.cluster.live.faults.links import LinksError, Pair, ProxyLinks
-from azimuth.cluster.live.faults.proxy import Listener
+from azimuth.cluster.live.faults.proxy import Listener, sleep_at_least
 from azimuth.cluster.live.faults.proxy_stream import BUFFER_BYTES_MAX, RETRANSMIT_S, Chunk, Flow, Link, Side
 from azimuth.cluster.live.harness.temporary import TemporaryClusters
 from azimuth.cluster.system.config import ClusterConfig, load
@@ -291,6 +292,14 @@ def test_connecting_over_a_slow_link_adds_a_round_trip_before_the_first_byte(
     assert time.monotonic() - began >= 0.1
     assert receive(b, 1) == b"x"
     assert time.monotonic() - began >= 0.14
+
+
+async def test_a_timer_that_fires_early_does_not_shorten_a_delay(monkeypatch) -> None:
+    sleep = asyncio.sleep
+    monkeypatch.setattr(asyncio, "sleep", lambda seconds: sleep(seconds / 2))
+    began = time.monotonic()
+    await sleep_at_least(0.05)
+    assert time.monotonic() - began >= 0.05
 
 
 def test_lossy_link_delays_but_delivers_the_whole_stream(peers: Peers) -> None:
