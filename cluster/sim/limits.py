@@ -95,6 +95,7 @@ JOB_LIMITS: Final[dict[str, tuple[int, ...]]] = {
     "shard.slot_moves.verifier.DIFFERENCES_MAX": (0, 2),
     "shard.slot_moves.writes.PARSE_BYTES": (100, 1_000),
     "shard.snapshot.store.VALIDATION_STEP_BYTES": (100, 1_000),
+    "slot_moves.pieces.TRANSACTION_WRITES_MAX": (1, 2),
     "wal.group_commit.GROUP_BYTES_MAX": (500, 4_000),
 }
 # The waits that most runs with random operators shorten, so that more commands fit into them

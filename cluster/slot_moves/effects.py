@@ -9,7 +9,7 @@ from azimuth.cluster.types import MARK_PREFIX, Slot
 DELETING: Final = frozenset({b"DEL", b"UNLINK", b"HDEL"})  # also caused by expiry and eviction
 FLUSHING: Final = frozenset({b"FLUSHALL", b"FLUSHDB", b"SWAPDB"})
 WITHOUT_KEYS: Final = frozenset(b"EXEC FUNCTION MULTI PING PUBLISH REPLCONF SELECT SPUBLISH".split())
-# Begins the transaction of each piece. Clients cannot publish on this channel.
+# Begins each transaction of a piece. Clients cannot publish on this channel.
 PIECE_MARKER: Final = (b"SPUBLISH", f"{MARK_PREFIX}slot-move".encode(), b"")
 _WRITING_FIRST_KEY: Final = frozenset(
     b"BITOP GEOSEARCHSTORE SDIFFSTORE SINTERSTORE SUNIONSTORE ZDIFFSTORE ZINTERSTORE ZRANGESTORE "

@@ -8,7 +8,7 @@ memory or its disk. The last piece *seals* the copy: flushes then wait until the
 from collections import deque
 from collections.abc import Sequence
 from dataclasses import replace
-from itertools import chain
+from itertools import batched, chain
 from typing import Any, Final, NamedTuple
 
 import hiredis
@@ -39,6 +39,9 @@ from azimuth.cluster.types import NodeId
 MEMORY_FACTOR: Final = 3  # a piece is in the engine as input, as data and as effects
 SOON_MS: Final = 60_000  # a piece is executed within this time
 PACED_BYTES: Final = 32 << 10  # smaller pieces may belong to the last pause, so they neither rest nor wait
+# An engine keeps the words of a transaction until its end. With thousands of commands they fragment its heap,
+# and each write takes twice as long.
+TRANSACTION_WRITES_MAX: Final = 128
 _INFO: Final = (b"INFO", b"memory", b"stats")
 
 
@@ -231,13 +234,14 @@ class Pieces:
             if errors := errors_in(replies):
                 raise MoveFailed(f"{errors[0]} ({quoted(b'RESTORE')} {quoted(writes[0][1])})")
             return
-        commands = with_appends(writes)
-        executed = replies[len(commands) + 2]
-        if not isinstance(executed, list):
-            raise MoveFailed(errors_in(replies)[0])
-        for command, reply in zip(commands, executed[1:], strict=True) if errors_in(executed) else ():
-            if isinstance(reply, hiredis.ReplyError) and not self._has_expired(command):
-                raise MoveFailed(f"{reply} ({quoted(command[0])} {quoted(command[1])})")
+        end = 0
+        for commands in _transactions(writes):
+            begin, end = end, end + len(commands)
+            if not isinstance(executed := replies[end - 1], list):
+                raise MoveFailed(errors_in(replies[begin:end])[0])
+            for command, reply in zip(commands[1:-1], executed, strict=True) if errors_in(executed) else ():
+                if isinstance(reply, hiredis.ReplyError) and not self._has_expired(command):
+                    raise MoveFailed(f"{reply} ({quoted(command[0])} {quoted(command[1])})")
 
     def _has_expired(self, command: Command) -> bool:
         """Return whether `command` restores a hash whose fields have all expired, which the engine
@@ -253,7 +257,13 @@ def engine_commands(writes: Sequence[Command]) -> list[Command]:
     """Return the commands with which the engine executes the `writes` of a piece."""
     if restores_staged(writes):
         return restore_commands(*writes[0][1:])
-    return [(b"MULTI",), PIECE_MARKER, *with_appends(writes), (b"EXEC",)] if writes else []
+    return list(chain.from_iterable(_transactions(writes)))
+
+
+def _transactions(writes: Sequence[Command]) -> list[list[Command]]:
+    """Split `writes` into marked transactions. Clients cannot see the keys, so a piece need not be atomic."""
+    parts = batched(writes, TRANSACTION_WRITES_MAX, strict=False)
+    return [[(b"MULTI",), PIECE_MARKER, *with_appends(part), (b"EXEC",)] for part in parts]
 
 
 def with_logged_expiries(writes: Sequence[Command], soon_ms: int) -> tuple[Command, ...]:

@@ -3,7 +3,7 @@
 import pytest
 
 from azimuth.cluster.shard.routing.slots import key_slot
-from azimuth.cluster.slot_moves import cleanup, copier, source, verifier
+from azimuth.cluster.slot_moves import cleanup, copier, pieces, source, verifier
 from azimuth.cluster.slot_moves.messages import MoveAnswer, MovePiece, MoveRequest
 from azimuth.cluster.slot_moves.source import Phase
 from tests.node.sharded_world import FIRST, SECOND, SECOND_SHARD, with_shards
@@ -108,6 +108,25 @@ def test_wrong_copy_is_reported_and_the_source_keeps_its_data(damage, expiry):
     move.target.engine.exec = execute_and_damage
     assert move.finish().call("GET", "{b}text") == b"x" * 100
     assert move.export.left and "differs from the original" in move.export.trouble
+
+
+@pytest.mark.parametrize("damaged", [None, b"{b}list", b"{b}text"])
+def test_each_transaction_of_a_piece_is_executed_and_checked(damaged, monkeypatch):
+    monkeypatch.setattr(pieces, "TRANSACTION_WRITES_MAX", 1)
+    commands_of, transactions = pieces.engine_commands, []
+
+    def with_damage(writes):
+        commands = commands_of([(*it[:3], b"junk", *it[4:]) if it[1] == damaged else it for it in writes])
+        transactions.append(commands.count((b"EXEC",)))
+        return commands
+
+    monkeypatch.setattr(pieces, "engine_commands", with_damage)
+    move = Move()
+    assert move.finish().call("EXISTS", "{b}list", "{b}text") == 2 and max(transactions) == 2
+    if damaged:
+        assert move.export.left and f"'RESTORE' '{damaged.decode()}'" in move.export.trouble
+    else:
+        assert not move.export.left
 
 
 @pytest.mark.parametrize("names_bytes_max", [10_000, -1])
