@@ -7,7 +7,9 @@ bytes. 10 million keys need about 5 GB of memory. Without a JOB, all run.
 
 Each job runs twice. The first run is alone, and gives its time, the CPU time of the command and the nodes,
 and the nodes' peak memory. During the second, clients overwrite keys through a router. Their throughput is
-compared with that of the seconds before. A failover is a change of a primary's term during either run.
+compared with that of the time before, which lasts as long as the first run, and at least ten seconds. So with
+many keys it includes the snapshots that their writes cause. A failover is a change of a primary's term during
+either run.
 """
 
 import subprocess
@@ -186,7 +188,7 @@ class Bench:
             cpu_s = cpu_seconds(nodes) - cpu_before_s
         between()
         with Writers(self.router_port, self.keys) as writers:
-            usual_rate, _ = writers.rate_during(partial(time.sleep, BASELINE_S))
+            usual_rate, _ = writers.rate_during(partial(time.sleep, max(BASELINE_S, seconds)))
             rate, loaded_s = writers.rate_during(job)
         print(
             f"{self.describe(name, seconds, stock)}, CPU {cpu_s:.1f} s, memory {memory[0] / 1e6:,.0f} to "

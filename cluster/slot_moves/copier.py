@@ -41,7 +41,8 @@ SHARD_KEYS_UNIT: Final = 200_000
 SHARD_UNITS_MAX: Final = 10
 # The work between two rests. The target still executes pieces at the beginning of a rest, so a short rest
 # would not help clients that share its processors.
-WORK_PERIOD_US: Final = 250_000
+WORK_PERIOD_US: Final = 150_000
+REST_STRETCH_MAX: Final = 4  # keeping up with the writes makes a rest at most so many times longer
 WRITES_PER_COPY: Final = 2  # clients that write more while one key is copied outrun the copy
 LEAD_MAX: Final = 2_000  # older excess writes are forgotten
 RESAMPLED_BYTES: Final = 4 << 10  # a larger key is measured again, since its first elements may be untypical
@@ -114,7 +115,7 @@ class Copier:
         self._clients_lead = (
             0  # their writes during the scan's batches, beyond `WRITES_PER_COPY` for each key
         )
-        self._pace, self._rested_us = Pace(engine), host.now_us()
+        self._pace, self._work_us = Pace(engine), 0  # the work since the last rest
         self._standing = b"IDLETIME"
         self._snapshot: KeySnapshot | None = None
         self._snapshot_failure = ""
@@ -203,13 +204,18 @@ class Copier:
 
     def end_step(self, *, copies_backlog: bool = True) -> Steps:
         """Keep up with the clients' writes after a step of the copy or the comparison, and leave the clients
-        their share of the time."""
+        their share of the time. Keeping up counts neither as work nor as rest, and goes on during a rest.
+        So many writes make the steps rarer, but cannot stop them."""
+        host, rest_us = self._host, 0
+        self._work_us += host.now_us() - self._kept_up_us
+        if self._work_us >= WORK_PERIOD_US:
+            rest_us, self._work_us = self._pace.add_work(self._work_us), 0
+        latest_us = host.now_us() + REST_STRETCH_MAX * rest_us
         yield from self._keep_up(copies_backlog=copies_backlog)
-        if (now_us := self._host.now_us()) < self._rested_us + WORK_PERIOD_US:
-            return
-        self._rested_us = now_us + self._pace.add_work(now_us - self._rested_us)
-        while (rest_us := self._rested_us - self._host.now_us()) > 0:
+        while rest_us > 0 and host.now_us() < latest_us:
             yield rest_us
+            rest_us -= host.now_us() - self._kept_up_us
+            yield from self._keep_up(copies_backlog=copies_backlog)
 
     def _keep_up(self, *, copies_backlog: bool) -> Steps:
         """Process the committed log as far as memory allows. Then copy the oldest dirty keys and fields if
@@ -242,7 +248,6 @@ class Copier:
         while not is_over():
             yield None
             yield from self._keep_up(copies_backlog=True)
-            self._rested_us = self._host.now_us()
 
     def _count(self, size: int) -> Steps:
         """Add `size` copied bytes to the progress, and wait for as long as the rate limit demands."""

@@ -1,7 +1,7 @@
 """Lets a slot move, or another job that reads all keys, rest between its steps while clients use the engine.
 
-A rest is twice as long as the work before it, up to half a second, and shorter if the clients have sent few
-commands. So an idle shard works at full speed.
+A rest is three times as long as the work before it, up to half a second, and shorter if the clients have sent
+few commands. So an idle shard works at full speed.
 """
 
 from typing import Final
@@ -10,7 +10,7 @@ from azimuth.cluster.engine.info import parse_info
 from azimuth.cluster.slot_moves.engine_link import EngineCall, EngineLink
 
 WORK_US_MIN: Final = 10_000  # shorter steps are added up
-REST_FACTOR: Final = 2  # replicas and reads that were sent ahead go on working during a rest
+REST_FACTOR: Final = 3  # replicas and reads that were sent ahead go on working during a rest
 REST_US_MAX: Final = 500_000
 CLIENT_COMMAND_US: Final = 300  # the rest that each command of a client earns
 

@@ -287,8 +287,8 @@ def test_source_is_scanned_once_unless_the_names_need_too_much_memory(names_byte
     assert cursors.count((b"SCAN", b"0")) == scans
 
 
-@pytest.mark.parametrize(("client_commands", "rest_us"), [(0, 0), (10, 3_000), (10_000, 40_000)])
-def test_move_rests_for_its_clients_at_most_twice_as_long_as_it_has_worked(client_commands, rest_us):
+@pytest.mark.parametrize(("client_commands", "rest_us"), [(0, 0), (10, 3_000), (10_000, 60_000)])
+def test_move_rests_for_its_clients_at_most_three_times_as_long_as_it_has_worked(client_commands, rest_us):
     steps = count()
 
     def probe(commands):
@@ -337,6 +337,21 @@ def test_source_rests_only_after_a_whole_period_of_work(monkeypatch):
     export = world.primary(FIRST).node.moves.start({key_slot(b"b")}, SECOND_SHARD)
     world.run_until(lambda: not export.left)
     assert min(call.args[0] for call in paced.add_work.call_args_list) >= copier.WORK_PERIOD_US
+
+
+def test_written_keys_are_copied_during_a_rest_so_that_the_scan_gets_the_next_period(monkeypatch):
+    monkeypatch.setattr(requests, "PIECE_COMMANDS", 2)
+    for name, value in [("SCAN_KEYS", 2), ("DIRTY_KEYS_MAX", 2), ("WORK_PERIOD_US", 0)]:
+        monkeypatch.setattr(copier, name, value)
+    paced = Mock(add_work=Mock(return_value=10 * SECOND))
+    monkeypatch.setattr(copier, "Pace", lambda engine: paced)
+    world = with_shards()
+    set_keys(client := world.client(world.primary(FIRST)), range(40))
+    export = world.primary(FIRST).node.moves.start({key_slot(b"b")}, SECOND_SHARD)
+    world.run_until(lambda: paced.add_work.called)
+    set_keys(client, range(20))
+    world.run_until(lambda: len(world.primary(SECOND_SHARD).engine.keys()) >= 16, 5 * SECOND)
+    assert paced.add_work.call_count == 1 and export.progress.keys <= 2
 
 
 def test_commits_of_clients_start_no_timers_while_a_move_waits_for_something_else():

@@ -61,7 +61,7 @@ def checker(node):
     return ConsistencyChecker(node, None, None, NullLog(), logs_keys=True)
 
 
-@pytest.mark.parametrize(("commands", "rest_s"), [(0, 0), (10_000, 0.02)])
+@pytest.mark.parametrize(("commands", "rest_s"), [(0, 0), (10_000, 0.03)])
 def test_check_on_demand_rests_only_for_busy_clients(node, checker, monkeypatch, commands, rest_s):
     counts, sleep = iter([0, commands]), AsyncMock()
     node.clients.info.data_commands = lambda: next(counts)
