@@ -4,11 +4,11 @@ import ast
 
 import pytest
 
-from azimuth.cluster.sim.faults.swarm import draw_config
+from azimuth.cluster.sim.sweep import parse_seeds
 from tests.mutations.areas import AREAS, ROOT, draw
 from tests.mutations.harmless import HARMLESS
 from tests.mutations.operators import mutations_of
-from tests.mutations.seeds import NEEDS, seeds_for
+from tests.mutations.seeds import executed_lines
 
 PYTHON = """
 LIMIT = 4 - 1
@@ -57,15 +57,18 @@ def test_a_seed_draws_the_same_valid_mutations_from_every_area():
         assert mutation.changes_c or ast.parse(mutation.apply(source))
 
 
-def test_a_mutation_gets_only_the_seeds_that_use_its_file():
-    assert seeds_for("cluster/raft/node.py", 5) == [0, 1, 2, 3, 4]
-    runs = [draw_config(seed) for seed in seeds_for("cluster/slot_moves/source.py", 5)]
-    assert len(runs) == 5 and all(run.shards > 1 or run.commands for run in runs)
+def test_each_run_reports_the_lines_that_it_executes_and_no_others():
+    places = []
+    for text in ("1", "1,2", "1"):
+        with executed_lines() as executed:
+            parse_seeds(text)
+        places.append({it for it in executed if it.startswith("cluster/sim/sweep.py:")})
+    assert places[0] == places[2] and places[0] - places[1] and places[1] - places[0]
 
 
 def test_the_named_tests_files_and_harmless_mutations_exist():
     assert all((ROOT / test.partition("::")[0]).exists() for area in AREAS.values() for test in area.tests)
-    patterns = [*dict(NEEDS), *(pattern for area in AREAS.values() for pattern in area.patterns)]
+    patterns = [pattern for area in AREAS.values() for pattern in area.patterns]
     assert [pattern for pattern in patterns if not any(ROOT.glob(pattern))] == []
     for key in HARMLESS:
         possible = mutations_of(key[0], (ROOT / key[0]).read_text(encoding="utf-8"))

@@ -1,9 +1,9 @@
 """Draws mechanical mutations by seed, and reports how many of them the simulator's sweep finds.
 
-Each mutation is applied to a scratch copy. The sweep skips the seeds that do not use the changed file, and
-stops at the first failing seed. If all seeds pass, the tests of the mutation's area judge it, without those
-on real nodes or with sanitizers. Exit code 1 if a mutation survives that tests/mutations/harmless.py does not
-list, and 2 if the unchanged code fails.
+Each mutation is applied to a scratch copy. The sweep skips the seeds that do not execute the changed line,
+and stops at the first failing seed. If all seeds pass, the tests of the mutation's area judge it, without
+those on real nodes or with sanitizers. Exit code 1 if a mutation survives that tests/mutations/harmless.py
+does not list, and 2 if the unchanged code fails.
 """
 
 import argparse
@@ -19,12 +19,14 @@ from pathlib import Path
 
 from pytest import ExitCode
 
+import azimuth
 from azimuth.cluster import native
+from azimuth.cluster.sim.sweep import parse_seeds
 from tests.mutants._scratch import ScratchCopies
 from tests.mutations.areas import AREAS, draw
 from tests.mutations.harmless import HARMLESS
 from tests.mutations.operators import Mutation
-from tests.mutations.seeds import seeds_for
+from tests.release.checks import simulator_seeds
 
 # A mutation can cause a loop that never ends, or that allocates without end.
 TEST_TIMEOUT_S = 120
@@ -41,8 +43,14 @@ class Result(StrEnum):
     SURVIVED = "SURVIVED"
 
 
+class BaselineFailed(Exception):
+    """The sweep or the tests fail on the unchanged code."""
+
+
 def sweep_failure(copies: ScratchCopies, tree: Path, seeds: Sequence[int]) -> str:
     """Return how the sweep fails in `tree`, or "" if all its seeds pass."""
+    if not seeds:
+        return ""
     arguments = ["tests.mutants._sweep", ",".join(map(str, seeds)), "all"]
     _, output = copies.run_module(tree, arguments, MEMORY_BYTES_MAX)
     last_line = output.strip().rpartition("\n")[2]
@@ -58,10 +66,10 @@ def failed_test(copies: ScratchCopies, tree: Path, tests: tuple[str, ...]) -> st
     return "" if code == ExitCode.OK else next(failures, "a test has crashed or hung")
 
 
-def judge(copies: ScratchCopies, area: str, mutation: Mutation, seeds: int) -> tuple[Result, str]:
+def judge(copies: ScratchCopies, area: str, mutation: Mutation, seeds: Sequence[int]) -> tuple[Result, str]:
     """Return what finds `mutation`, and the failure or the reason why it is harmless."""
     with copies.make(mutation) as tree:
-        if failure := sweep_failure(copies, tree, seeds_for(mutation.file, seeds)):
+        if failure := sweep_failure(copies, tree, seeds):
             return Result.SWEEP, failure
         if failure := failed_test(copies, tree, AREAS[area].tests):
             return Result.TESTS, failure
@@ -69,12 +77,26 @@ def judge(copies: ScratchCopies, area: str, mutation: Mutation, seeds: int) -> t
     return Result.HARMLESS if reason else Result.SURVIVED, reason
 
 
-def failure_without_mutation(copies: ScratchCopies, drawn: list[tuple[str, Mutation]], seeds: int) -> str:
-    """Return how the sweep or the tests fail on the unchanged code, or "" if they pass."""
+def run_baseline(
+    copies: ScratchCopies, drawn: list[tuple[str, Mutation]], seeds: Sequence[int], jobs: int
+) -> dict[str, list[int]]:
+    """Run the sweep and the tests on the unchanged code, and return the seeds that execute the place of each
+    mutation. Raises BaselineFailed."""
+    places = sorted({mutation.place for _, mutation in drawn})
     tests = tuple(sorted({test for area, _ in drawn for test in AREAS[area].tests}))
-    used = sorted({seed for _, mutation in drawn for seed in seeds_for(mutation.file, seeds)})
-    with copies.make(None) as tree:
-        return sweep_failure(copies, tree, used) or failed_test(copies, tree, tests)
+
+    def trace(part: Sequence[int]) -> dict[str, list[int]]:
+        code, output = copies.run_module(tree, ["tests.mutations.seeds", ",".join(map(str, part)), *places])
+        last_line = output.strip().rpartition("\n")[2]
+        if code:
+            raise BaselineFailed(last_line)
+        return json.loads(last_line)
+
+    with copies.make(None) as tree, ThreadPoolExecutor(jobs) as pool:
+        parts = list(pool.map(trace, filter(None, (seeds[at::jobs] for at in range(jobs)))))
+        if failure := failed_test(copies, tree, tests):
+            raise BaselineFailed(failure)
+    return {place: sorted(seed for part in parts for seed in part[place]) for place in places}
 
 
 def score(counts: Counter[Result]) -> str:
@@ -88,22 +110,25 @@ def score(counts: Counter[Result]) -> str:
 
 def run(copies: ScratchCopies, drawn: list[tuple[str, Mutation]], options: argparse.Namespace) -> int:
     """Judge the mutations, print each result and the score, and return the exit code."""
-    if not options.no_baseline:
-        print("running the sweep and the tests without a mutation", file=sys.stderr)
-        if failure := failure_without_mutation(copies, drawn, options.seeds):
-            print(f"the unchanged code fails: {failure}", file=sys.stderr)
-            return 2
+    print("running the sweep and the tests without a mutation", file=sys.stderr)
+    try:
+        seeds = run_baseline(copies, drawn, options.seeds, options.jobs)
+    except BaselineFailed as failure:
+        print(f"the unchanged code fails: {failure}", file=sys.stderr)
+        return 2
     counts, rows = Counter[Result](), []
     progress = sys.stderr if options.json else sys.stdout
     with ThreadPoolExecutor(options.jobs) as pool, contextlib.redirect_stdout(sys.stderr):  # cffi prints
-        futures = [pool.submit(judge, copies, area, mutation, options.seeds) for area, mutation in drawn]
+        futures = [pool.submit(judge, copies, area, it, seeds[it.place]) for area, it in drawn]
         try:
             for number, ((area, mutation), future) in enumerate(zip(drawn, futures, strict=True), 1):
                 result, detail = future.result()
                 counts[result] += 1
-                rows.append({"area": area, "mutation": str(mutation), "result": result, "detail": detail})
-                line = f"[{number}/{len(drawn)}] {mutation}\n    {result}{': ' * bool(detail)}{detail[:200]}"
-                print(line, file=progress, flush=True)
+                runs = len(seeds[mutation.place])
+                row = {"area": area, "mutation": str(mutation), "seeds": runs}
+                rows.append(row | {"result": result, "detail": detail})
+                verdict = f"{runs} seeds execute it; {result}{': ' * bool(detail)}{detail[:200]}"
+                print(f"[{number}/{len(drawn)}] {mutation}\n    {verdict}", file=progress, flush=True)
         finally:
             pool.shutdown(wait=False, cancel_futures=True)
             copies.stop_processes()
@@ -116,10 +141,10 @@ def main() -> int:
     parser.add_argument("areas", nargs="*", help=f"default: all ({', '.join(AREAS)})")
     parser.add_argument("--seed", type=int, required=True, help="chooses the mutations")
     parser.add_argument("--count", type=int, default=40, help="number of mutations (40)")
-    parser.add_argument("--seeds", type=int, default=200, help="number of runs for each mutation (200)")
+    seeds = simulator_seeds(azimuth.__version__)
+    parser.add_argument("--seeds", type=parse_seeds, default=seeds, help=f"of the sweep ({seeds})")
     parser.add_argument("--only", type=int, action="append", help="judge only the mutation with this number")
     parser.add_argument("--jobs", type=int, default=2, help="mutations that run at the same time (2)")
-    parser.add_argument("--no-baseline", action="store_true", help="assume that the unchanged code passes")
     parser.add_argument("--list", action="store_true", help="print the mutations without judging them")
     parser.add_argument("--json", action="store_true", help="print the results as one JSON object")
     options = parser.parse_args()

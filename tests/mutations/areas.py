@@ -106,6 +106,7 @@ AREAS = {
             "tests/node/test_slot_moves.py",
             "tests/node/test_large_key_move.py",
             "tests/node/test_slot_copy.py",
+            "tests/node/test_slot_copy_under_writes.py",
             *_regressions(slots),
         ),
     ),
@@ -121,6 +122,24 @@ AREAS = {
             "tests/node/test_first_slots.py",
             "tests/operations",
         ),
+    ),
+    "backups": Area(
+        ("cluster/archive/*.py", "cluster/backups/*.py"),
+        (
+            "tests/node/test_archive_completeness.py",
+            "tests/node/test_copy_ids.py",
+            "tests/node/test_histories.py",
+            "tests/node/test_time_marker.py",
+            "tests/sim/test_archive.py",
+            "tests/sim/test_archive_promises.py",
+            "tests/sim/test_consistent_cut.py",
+            "tests/backups/test_profile.py",
+            "tests/archive",
+        ),
+    ),
+    "change-feed": Area(
+        ("cluster/changes/*.py", "cluster/changes/to_stream/*.py"),
+        ("tests/changes", "tests/sim/test_change_feed.py"),
     ),
     "c": Area(
         ("cluster/native/c/*.c",),

@@ -54,12 +54,16 @@ class Mutation:
         """The identity of the mutation in harmless.py, which changes of other lines do not affect."""
         return self.file, self.function, self.old, self.new
 
+    @property
+    def place(self) -> str:
+        return f"{self.file}:{self.line}"
+
     def apply(self, source: str) -> str:
         data = source.encode()
         return (data[: self.start] + self.replacement + data[self.end :]).decode()
 
     def __str__(self) -> str:
-        return f"{self.file}:{self.line}: {self.function}: {self.kind}: `{self.old}` becomes `{self.new}`"
+        return f"{self.place}: {self.function}: {self.kind}: `{self.old}` becomes `{self.new}`"
 
 
 def mutations_of(file: str, source: str) -> list[Mutation]:

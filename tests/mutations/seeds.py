@@ -1,46 +1,55 @@
-"""Chooses the seeds of the sweep that judge a mutation, so that no time goes to runs that cannot find it."""
+"""Finds the seeds whose runs execute a line, so that no time goes to runs that a mutation cannot change.
 
-from fnmatch import fnmatch
-from itertools import count, islice
+    python -m tests.mutations.seeds SEEDS FILE:LINE...
 
-from azimuth.cluster.sim.faults.swarm import draw_config
-from azimuth.cluster.sim.kernel.config import SimConfig
-from tests.mutations.areas import MEMBERSHIP_FILES, OPERATIONS_OF_FEATURES, SETTLEMENT_FILES
+The last line of the output maps each place to its seeds, as JSON. The exit code is 1 if a seed fails.
+"""
 
-_FORWARDING_IN_C = ("completions", "forward", "ledger", "multiplex", "proxy", "upstream")
-FORWARDING_FILES = (*SETTLEMENT_FILES, *(f"cluster/native/c/{name}.c" for name in _FORWARDING_IN_C))
+import json
+import sys
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from types import CodeType
 
+from azimuth.cluster.sim.sweep import parse_seeds
+from tests.mutants._sweep import failure_of, takes_path
 
-def _forwards(run: SimConfig) -> bool:
-    return run.plain or run.router
-
-
-def _moves_slots(run: SimConfig) -> bool:
-    has_fault = any(fault.kind in ("move_slots", "empty_shard") for fault in run.faults)
-    has_command = any(command.kind.startswith("slots") for command in run.commands)
-    return has_command or (run.shards > 1 and (has_fault or "move" in run.final_operations))
+TOOL = 4  # an id of sys.monitoring that is not reserved
 
 
-# What a run needs to use the files that match a pattern. It must meet the needs of all such patterns.
-NEEDS = (
-    ("cluster/native/c/*.c", lambda run: run.uses_native_path),
-    ("cluster/native/c/encrypt.c", lambda run: run.encrypted),
-    ("cluster/native/c/sharding.c", lambda run: run.router and run.shards > 1),
-    ("cluster/raft/bootstrap.py", lambda run: run.first_start),
-    ("cluster/raft/native_handoff.py", lambda run: run.uses_native_path),
-    ("cluster/shard/ledger.py", lambda run: not run.uses_native_path),
-    ("cluster/slot_moves/*.py", _moves_slots),
-    ("cluster/shard/uncommitted.py", lambda run: run.read_mode == "lease" and not run.uses_native_path),
-    ("cluster/wal/encrypted_files.py", lambda run: run.encrypted),
-    *(
-        (pattern, lambda run: run.commands)
-        for pattern in ("cluster/operations/*.py", *OPERATIONS_OF_FEATURES, *MEMBERSHIP_FILES)
-    ),
-    *((pattern, _forwards) for pattern in FORWARDING_FILES),
-)
+@contextmanager
+def executed_lines() -> Iterator[set[str]]:
+    """Collect the places in the package, such as `cluster/types.py:7`, that a `with` block executes."""
+    monitoring, places = sys.monitoring, set[str]()
+
+    def on_line(code: CodeType, line: int) -> object:
+        places.add(f"{code.co_filename.rpartition('/azimuth/')[2]}:{line}")
+        return monitoring.DISABLE
+
+    monitoring.use_tool_id(TOOL, "mutations")
+    monitoring.register_callback(TOOL, monitoring.events.LINE, on_line)
+    monitoring.set_events(TOOL, monitoring.events.LINE)
+    monitoring.restart_events()
+    try:
+        yield places
+    finally:
+        monitoring.free_tool_id(TOOL)
 
 
-def seeds_for(file: str, number: int) -> list[int]:
-    """Return the first `number` seeds whose runs use the code in `file`."""
-    needs = [need for pattern, need in NEEDS if fnmatch(file, pattern)]
-    return list(islice((seed for seed in count() if all(need(draw_config(seed)) for need in needs)), number))
+def main(seeds: Sequence[int], places: Sequence[str]) -> int:
+    found: dict[str, list[int]] = {place: [] for place in places}
+    for seed in seeds:
+        with executed_lines() as executed:
+            if failure := failure_of(seed, "all"):
+                print(f"seed {seed} fails: {failure}")
+                return 1
+        for place, chosen in found.items():
+            # Lines of C are not traced, so they get all runs that use C.
+            if takes_path(seed, "native") if ".c:" in place else place in executed:
+                chosen.append(seed)
+    print(json.dumps(found))
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main(parse_seeds(sys.argv[1]), sys.argv[2:]))

@@ -37,12 +37,22 @@ ENGINE_TESTS = (
 POWER_CUT = "tests/live/faults/test_real_power_cut.py::test_power_cut_of_ext4_loses_no_acknowledged_write"
 
 
+def seed_of(version: str) -> int:
+    """Return the seed that chooses the random inputs of the checks of the release `version`."""
+    major, minor, patch = map(int, version.split(".")[:3])
+    return major * 10_000 + minor * 100 + patch
+
+
+def simulator_seeds(version: str) -> str:
+    """Return the range of seeds that the release `version` sweeps."""
+    return f"{seed_of(version) * SIMULATOR_SEEDS}..{(seed_of(version) + 1) * SIMULATOR_SEEDS}"
+
+
 def release_checks(version: str, commit: str) -> list[Check]:
     """Return the checks of a release, with the short ones first. The three numbers of `version` choose all
     seeds, so a fix is checked with the inputs that failed. `commit` only names the results' directory."""
-    major, minor, patch = map(int, version.split(".")[:3])
-    seed = major * 10_000 + minor * 100 + patch
-    seeds = f"{seed * SIMULATOR_SEEDS}..{(seed + 1) * SIMULATOR_SEEDS}"
+    seed, seeds = seed_of(version), simulator_seeds(version)
+    part = sum(map(int, version.split(".")[:3]))
 
     def resume(name: str) -> str:
         return f"--resume={progress_file(commit, name)}"
@@ -53,7 +63,7 @@ def release_checks(version: str, commit: str) -> list[Check]:
         return Check(name, budget_minutes, [*environment, *PYTEST, *records, *options], inapplicable)
 
     properties = ("-m", "hypothesis", f"--hypothesis-seed={seed}")
-    mutants = ("-m", "tests.mutants", "--seeds=0", f"--changed-or-part={major + minor + patch}")
+    mutants = ("-m", "tests.mutants", "--seeds=0", f"--changed-or-part={part}")
     return [
         tests("spin", 1, (), "-n", "2", "tests/spin"),
         tests("power-cut", 1, WITH_VALKEY, POWER_CUT),
