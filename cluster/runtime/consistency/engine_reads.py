@@ -4,7 +4,7 @@ import asyncio
 import hashlib
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import asynccontextmanager
-from itertools import batched, islice
+from itertools import batched, chain, islice
 from typing import Any, Final
 
 import hiredis
@@ -21,6 +21,9 @@ from azimuth.cluster.value_types.comparison import COMPRESSION_OFF, COMPRESSION_
 OFFSET_POLL_S: Final = 0.002
 READ_BYTES: Final = 256 << 10
 WRITE_BYTES: Final = 256 << 10
+# Valkey prefetches the memory of at most so many keys of a command. In a large shard, a longer MGET takes
+# three times as long for each key.
+MGET_KEYS_MAX: Final = 16
 _INCOMPLETE: Final = object()  # the default, False, equals the reply 0
 _STOPPED: Final = "its engine has stopped"
 # A peer chooses the commands that a replica runs, so they are limited to these.
@@ -82,20 +85,39 @@ def condensed(reply: object) -> Any:
 
 
 def _encoded(commands: Sequence[Command]) -> Iterator[bytes]:
-    """Yield `commands` in the engine's protocol, in small pieces."""
+    """Yield `commands` in the engine's protocol, in small pieces. `FOR_EACH` and MGET are split."""
     for words in commands:
-        if words[0] != FOR_EACH:
+        if words[0] == FOR_EACH:
+            form = encode_command([*words[1].split(), b""]).replace(b"$0\r\n", b"$%d\r\n%b")
+            for keys in batched(words[2:], 16, strict=False):
+                yield b"".join([form % (len(key), key) for key in keys])
+        elif words[0] == b"MGET":
+            for keys in batched(words[1:], MGET_KEYS_MAX, strict=False):
+                yield hiredis.pack_command((b"MGET", *keys))
+        else:
             yield hiredis.pack_command(tuple(words))  # type: ignore[arg-type]
-            continue
-        form = encode_command([*words[1].split(), b""]).replace(b"$0\r\n", b"$%d\r\n%b")
-        for keys in batched(words[2:], 16, strict=False):
-            yield b"".join([form % (len(key), key) for key in keys])
 
 
-def _grouped(commands: Sequence[Command], replies: Sequence[object]) -> list[Any]:
-    """Return the engine's `replies` with one list for each `FOR_EACH` among `commands`."""
-    rest = iter(replies)
-    return [list(islice(rest, len(words) - 2)) if words[0] == FOR_EACH else next(rest) for words in commands]
+def _reply_count(words: Command) -> int:
+    """Return how many commands `_encoded` makes of `words`."""
+    if words[0] == FOR_EACH:
+        return len(words) - 2
+    return len(range(1, len(words), MGET_KEYS_MAX)) if words[0] == b"MGET" else 1
+
+
+def _grouped(commands: Sequence[Command], replies: Sequence[Any]) -> list[Any]:
+    """Return one reply for each of `commands`, from the engine's `replies` to their encoded form."""
+    rest, grouped = iter(replies), list[Any]()
+    for words in commands:
+        parts = list(islice(rest, _reply_count(words)))
+        if words[0] == FOR_EACH:
+            grouped.append(parts)
+        elif words[0] == b"MGET":
+            others = [it for it in parts if type(it) is not list]  # errors, or QUEUED in a transaction
+            grouped.append(others[0] if others else list(chain.from_iterable(parts)))
+        else:
+            grouped += parts
+    return grouped
 
 
 class EngineReader:
@@ -111,7 +133,7 @@ class EngineReader:
     async def pipeline(self, commands: Sequence[Command]) -> list[Any]:
         """Run `commands` and return their replies. An error reply is a `hiredis.ReplyError` in the list."""
         replies: list[Any] = []
-        count = sum(len(words) - 2 if words[0] == FOR_EACH else 1 for words in commands)
+        count = sum(map(_reply_count, commands))
         async with self._lock:
             await self._send(commands)
             while True:

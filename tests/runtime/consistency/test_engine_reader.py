@@ -8,7 +8,12 @@ import pytest
 import uvloop
 
 from azimuth.cluster.runtime.consistency.compare import FOR_EACH
-from azimuth.cluster.runtime.consistency.engine_reads import WRITE_BYTES, EngineReader, ReadFailed
+from azimuth.cluster.runtime.consistency.engine_reads import (
+    MGET_KEYS_MAX,
+    WRITE_BYTES,
+    EngineReader,
+    ReadFailed,
+)
 from azimuth.cluster.runtime.valkey.connections import command
 from tests.support.stock_engine import stock_engine, valkey_binary
 
@@ -49,6 +54,19 @@ async def test_command_for_each_key_has_one_list_of_replies_also_in_a_transactio
         await reader.pipeline([(b"SET", key, b"v" + key) for key in keys])
         expected = [[len(key) + 1 for key in keys], len(keys), [b"embstr"]]
         assert await reader.read(0, commands) == expected
+        assert (await reader.read_as_primary(0, commands))[1] == expected
+
+
+@pytest.mark.process
+async def test_long_mget_is_split_and_has_one_list_of_replies_also_in_a_transaction():
+    keys = [b"%d" % number for number in range(2 * MGET_KEYS_MAX + 1)]
+    commands = [(b"MGET", *keys), (b"DBSIZE",), (b"MGET", b"absent", keys[0])]
+    with stock_engine(valkey_binary()) as engine:
+        reader = EngineReader(*await asyncio.open_unix_connection(engine._path))
+        await reader.pipeline([(b"SET", key, key) for key in keys])
+        expected = [keys, len(keys), [None, keys[0]]]
+        assert await reader.read(0, commands) == expected
+        assert b"cmdstat_mget:calls=4," in (await reader.read(0, [(b"INFO", b"commandstats")]))[0]
         assert (await reader.read_as_primary(0, commands))[1] == expected
 
 
