@@ -93,7 +93,7 @@ def _encoded(commands: Sequence[Command]) -> Iterator[bytes]:
                 yield b"".join([form % (len(key), key) for key in keys])
         elif words[0] == b"MGET":
             for keys in batched(words[1:], MGET_KEYS_MAX, strict=False):
-                yield hiredis.pack_command((b"MGET", *keys))
+                yield hiredis.pack_command((b"MGET", *keys))  # type: ignore[arg-type]
         else:
             yield hiredis.pack_command(tuple(words))  # type: ignore[arg-type]
 
