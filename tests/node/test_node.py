@@ -434,6 +434,20 @@ def test_reset_and_quit_leave_a_transaction(name: str) -> None:
         assert client.call("GET", "k") is None
 
 
+@pytest.mark.parametrize(("command", "code"), [(("SET", "k", "mine"), "INDOUBT"), (("GET", "k"), "TRYAGAIN")])
+def test_lost_watch_gets_no_definite_error_if_its_transaction_may_have_written(command, code) -> None:
+    world = World(seed=4)
+    primary = world.primary()
+    client = world.client(primary)
+    client.call("WATCH", "other")  # opens the client's own lane
+    world.isolate(primary.id)
+    world.client(primary).send("SET", "k", "uncommitted")  # so the reply to WATCH has to wait
+    for words in (("WATCH", "k"), ("MULTI",), command, ("EXEC",)):
+        client.send(*words)
+    world.run_until(lambda: len(client.replies) == 5)
+    assert [text_code(client.replies[at]) for at in (1, 4)] == [code, code]
+
+
 def test_exec_fails_after_the_watch_connection_was_lost() -> None:
     world = World(seed=4)
     primary = world.primary()

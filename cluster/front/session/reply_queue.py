@@ -22,6 +22,7 @@ class Effect(Enum):
     """Whether a command in flight may change data. This decides its error if the reply is lost."""
 
     READ = "read"
+    WATCH = "watch"
     WRITE = "write"
 
 
@@ -36,6 +37,13 @@ def lost_reply(entry: InFlight, why: str, cluster_enabled: bool) -> bytes:
         return entry
     in_doubt, try_again = lost_replies(why, cluster_enabled=cluster_enabled)
     return in_doubt if entry is Effect.WRITE else try_again
+
+
+def with_watches_in_doubt(lost: list[InFlight]) -> list[InFlight]:
+    """Return the commands whose replies are `lost`, with each WATCH that precedes a write counted as a write.
+    A definite error would tell the client that the transaction behind it has not run."""
+    last_write = max((at for at, entry in enumerate(lost) if entry is Effect.WRITE), default=0)
+    return [Effect.WRITE if it is Effect.WATCH and at < last_write else it for at, it in enumerate(lost)]
 
 
 @dataclass(slots=True)

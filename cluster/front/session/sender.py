@@ -151,7 +151,8 @@ class Sender:
         if is_lone_read and spec.family and self._host.table is not None:
             is_lone_read = not module_rewrites.is_replaced(command.args, spec, self._host.table)
         has_effects = spec.is_write or spec.full_name in command_sets.HAS_SIDE_EFFECTS
-        self._replies.add(Effect.WRITE if has_effects else Effect.READ)
+        otherwise = Effect.WATCH if spec.name == "watch" else Effect.READ
+        self._replies.add(Effect.WRITE if has_effects else otherwise)
         self._tracking.on_sent([(command, spec)])
         if is_lone_read:
             lane.submit(LoneRead(self._client, command.args[spec.key_at]), command.raw)

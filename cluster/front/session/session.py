@@ -41,7 +41,7 @@ from azimuth.cluster.front.session.output import Output, SocketTransport
 from azimuth.cluster.front.session.pipeline import Pipeline, Probe, Stall
 from azimuth.cluster.front.session.pipeline_writes import PipelineWrites
 from azimuth.cluster.front.session.pubsub import Subscriptions
-from azimuth.cluster.front.session.reply_queue import Effect, ReplyQueue, lost_reply
+from azimuth.cluster.front.session.reply_queue import Effect, ReplyQueue, lost_reply, with_watches_in_doubt
 from azimuth.cluster.front.session.sender import Sender
 from azimuth.cluster.front.session.state_commands import StateChange
 from azimuth.cluster.front.session.subscriber import Subscriber
@@ -738,7 +738,7 @@ class Session:
         if isinstance(request, Probe) and self.pipeline.binding is None:
             self.deliver(request.on_lost(lost_reply(Effect.READ, why, self._host.cluster_enabled)), 1)
             return
-        lost = self.replies.entries
+        lost = with_watches_in_doubt(self.replies.entries)
         self.replies.clear()
         retryable = [entry for entry in lost if isinstance(entry, Command)]
         are_forwarded_reads = len(retryable) == len(lost) and not self._host.cluster_enabled

@@ -180,8 +180,9 @@ void reply_refuse(Front *front, Reply *reply, Slice error) {
     finish(front, reply, reply->kind == REPLY_UNWATCH ? OK : error);
 }
 
-/* Fail a command whose reply is lost. It started at or after the replication offset `begin`, if at all. */
-static void lose_reply(Front *front, Reply *reply, uint64_t begin, const LostReplies *lost) {
+/* Fail a command whose reply is lost. It started at or after the replication offset `begin`, if at all. A WATCH
+   that `precedes_write` is in doubt too, because a definite error would mean that its transaction has not run. */
+static void lose_reply(Front *front, Reply *reply, uint64_t begin, bool precedes_write, const LostReplies *lost) {
     Client *client = reply->client;
     if (reply->kind == REPLY_UNWATCH) {
         finish(front, reply, OK); /* the engine forgets watched keys with the connection */
@@ -190,7 +191,8 @@ static void lose_reply(Front *front, Reply *reply, uint64_t begin, const LostRep
     } else {
         bool may_repeat = client->closes_in_doubt || client->record.last_write_us == 0;
         client->must_close |= client->is_bound ? !lost->is_refusal : lost->disconnects && may_repeat;
-        finish(front, reply, reply->writes ? lost->in_doubt : lost->try_again);
+        bool is_in_doubt = reply->writes || (reply->kind == REPLY_WATCH && precedes_write);
+        finish(front, reply, is_in_doubt ? lost->in_doubt : lost->try_again);
     }
 }
 
@@ -200,9 +202,12 @@ static bool is_awaited(const Reply *reply, const Client *only) {
 
 void lane_lose_replies(Front *front, Lane *lane, const Client *only, const LostReplies *lost) {
     const Replies *replies = &lane->replies;
+    uint64_t last_write = 0;
     for (uint64_t number = replies->left; number < replies->queued; number++)
-        if (is_awaited(reply_at(lane, number), only) && reply_at(lane, number)->writes)
+        if (is_awaited(reply_at(lane, number), only) && reply_at(lane, number)->writes) {
             reply_at(lane, number)->client->record.last_write_us = turn_us();
+            last_write = number;
+        }
     for (uint64_t number = replies->left; number < replies->queued; number++) {
         Reply *reply = reply_at(lane, number);
         if (!is_awaited(reply, only))
@@ -211,7 +216,7 @@ void lane_lose_replies(Front *front, Lane *lane, const Client *only, const LostR
         if (lost == NULL)
             reply_drop(front, reply);
         else
-            lose_reply(front, reply, number < replies->sent ? begin : UINT64_MAX, lost);
+            lose_reply(front, reply, number < replies->sent ? begin : UINT64_MAX, number < last_write, lost);
         if (number < replies->answered)
             lane_release_unwanted(lane, reply);
     }
