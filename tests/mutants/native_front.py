@@ -303,7 +303,7 @@ MUTANTS = (
     Mutant(
         why="a lost write is reported as not executed",
         file="cluster/native/c/delivery.c",
-        old="reply->writes ? lost->in_doubt : lost->try_again",
+        old="is_in_doubt ? lost->in_doubt : lost->try_again",
         new="lost->try_again",
         test=GUARANTEES + "test_write_is_not_acknowledged_before_it_is_committed_and_is_then_in_doubt",
     ),
